@@ -1,5 +1,5 @@
-//! Restores settings from the data directory: the API mode, the engine, and the number of stores
-//! and scheduler members. Users do not have to repeat these settings on restart.
+//! Restores settings from the data directory: the API mode, the engine, the zones, and the number of
+//! stores and scheduler members. Users do not have to repeat these settings on restart.
 //!
 //! Explicit settings are never overridden. If an explicit setting contradicts the data directory,
 //! startup fails with an explanation.
@@ -13,7 +13,10 @@ use engine::{
 use runtime::real::RealFs;
 use types::Code;
 
-use super::{Config, EngineKind, LoadError, Loaded, Origin, Problem, scheduler_dir, store_dir};
+use super::{
+    Config, EngineKind, LoadError, Loaded, NodeSettings, Origin, Problem, saved_zones,
+    scheduler_dir, store_dir,
+};
 
 /// The number of nodes in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +117,9 @@ impl Loaded {
         };
         let PersistedNodes { schedulers, stores } = PersistedNodes::count(found);
 
+        let is_unset = self.origin("node.zones") == Origin::Default;
+        let zones = if is_unset && stores > 0 { saved_zones(&self.config) } else { Vec::new() };
+
         let mut set = |name: &'static str, change: &dyn Fn(&mut Config)| {
             if matches!(self.origin(name), Origin::Default | Origin::Detected(_)) {
                 change(&mut self.config);
@@ -136,6 +142,12 @@ impl Loaded {
         }
         if stores > 1 {
             set("node.stores", &|config| config.node.stores = stores.max(config.node.zones.len()));
+        }
+        if !zones.is_empty() {
+            set("node.zones", &|config| config.node.zones.clone_from(&zones));
+            set("replication.location-labels", &|config| {
+                config.replication.location_labels = vec![NodeSettings::ZONE_LABEL.to_owned()];
+            });
         }
         if schedulers > 1 {
             set("node.schedulers", &|config| config.node.schedulers = schedulers);

@@ -18,7 +18,7 @@ pub(crate) use os::{
     allocate, disk_space, evict_from, root_only_bytes, since_boot, sync_data, sync_dir,
 };
 pub use os::{
-    cgroup_memory_limit, allow_huge_pages, is_in_memory, max_open_files, physical_memory,
+    allow_huge_pages, cgroup_memory_limit, is_in_memory, max_open_files, physical_memory,
     resident_bytes, start_writeback,
 };
 use rustix::{

@@ -90,6 +90,13 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
     }
 }
 
+/// Saves `node.zones`. A failure does not stop the node, whose disk may only be full.
+fn save_zones(config: &Config) {
+    if let Err(error) = config::save_zones(config) {
+        tracing::warn!(%error, "cannot save node.zones, so the next start must set it again");
+    }
+}
+
 /// A running server. [`Server::shutdown`] stops the server gracefully, while dropping the value
 /// stops the server immediately.
 #[derive(Debug)]
@@ -166,6 +173,7 @@ impl Server {
                     }
                     Err(error) => return Err(error),
                     Ok(mut server) => {
+                        save_zones(&config);
                         server.monitor = monitor;
                         return Ok(server);
                     }

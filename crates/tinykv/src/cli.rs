@@ -19,6 +19,7 @@ mod error;
 mod exchange;
 mod explain;
 mod gc;
+mod help;
 mod key;
 mod key_hints;
 mod key_mode;
@@ -231,7 +232,7 @@ pub fn main() -> ExitCode {
         return entry_point();
     }
 
-    let cli = Cli::parse();
+    let cli = help::parse();
     let global = &cli.global;
     let result = match cli.command {
         Command::Dev(args) => run::dev(global, args),

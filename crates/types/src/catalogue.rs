@@ -357,8 +357,9 @@ catalogue! {
     TtlNotEnabled = "TK4104" {
         title: "TTL is not enabled",
         cause: "The cluster uses API mode v1, which stores values without an expiry time.",
-        remedy: "create a new cluster with storage.api = \"v1ttl\" or \"v2\" and use raw keys; \
-                 migrate existing data with `tinykv restore`",
+        remedy: "use raw keys in a new cluster, such as `tinykv dev --data tinykv-v2 --config \
+                 storage.api=v2` in place of your local one; migrate existing data with `tinykv \
+                 restore`",
         retryable: false, alias: "KV:Storage:TtlNotEnabled"
     }
     UnknownColumnFamily = "TK4105" {

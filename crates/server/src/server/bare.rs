@@ -26,6 +26,11 @@ const MARKER: &str = "STANDALONE";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Server {
+    /// Returns whether a bare server has become standalone in the data directory of `config`.
+    pub fn is_standalone(config: &Config) -> bool {
+        config.node.data_dir.join(MARKER).exists()
+    }
+
     /// Starts a store, and also a scheduler if the store's first client arrives before any other.
     ///
     /// # Errors
@@ -43,7 +48,7 @@ impl Server {
             if !has_local_endpoint || has_scheduler(&config).await {
                 return Server::start_with(config, store_only, api_source).await;
             }
-            if dir.join(MARKER).exists() {
+            if Server::is_standalone(&config) {
                 return Server::start_with(without_splits(config), Roles::ALL, api_source).await;
             }
 

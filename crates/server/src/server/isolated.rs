@@ -80,6 +80,8 @@ impl IsolatedCluster {
             stores.push(IsolatedNode::start(role, config.of_store(nth), nth, &shared).await?);
         }
 
+        super::save_zones(config);
+
         let mut ready = schedulers[0].identity().ready.clone();
         for node in schedulers[1..].iter().chain(&stores) {
             let other = node.identity().ready.clone();

@@ -27,7 +27,7 @@ use std::{
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 use server::{
-    Roles,
+    Roles, Server,
     config::{self, Base, Flag, Machine, Sources},
 };
 
@@ -303,6 +303,7 @@ fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
         return Ok(ExitCode::SUCCESS);
     }
 
+    let names_scheduler = invocation.flags.iter().any(|flag| flag.flag == "-scheduler");
     let mut loaded = config::load(Sources {
         machine: Machine::detect(),
         roles: invocation.roles,
@@ -325,11 +326,14 @@ fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
     }
     drop(out);
 
+    let stays_standalone = !names_scheduler && Server::is_standalone(&loaded.config);
+    let is_bare =
+        !invocation.roles.scheduler && (std::env::args_os().len() == 1 || stays_standalone);
     let launch = Launch {
         loaded,
         roles: invocation.roles,
         ready_file: invocation.ready_file,
-        is_bare: invocation.roles.store && std::env::args_os().len() == 1,
+        is_bare,
         print_ready: false,
         interactive: false,
         color: Color::Auto.stderr() == Style::Coloured,

@@ -17,19 +17,19 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use client::{Client, Direction, Pair, RawClient, TimeToLive, Transaction};
+use client::{Client, Direction, Pair, RawClient, ScanOptions, Scanner, TimeToLive};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
-use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, key::successor, limits, parse};
+use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
 
 use super::{
     CliError, Format, Global, config,
     confirm::confirm,
-    key_hints::{self, Hint},
-    key_mode::{PinNotice, note},
+    key_hints::Hints,
+    key_mode::PinNotice,
     output::{self, Align, escape, json_bytes},
-    txn_data,
+    port_owner, txn_data,
 };
 
 /// Options that select the data a command operates on: column family, key mode and keyspace.
@@ -442,30 +442,22 @@ async fn execute(
     };
     notice.check(global, &client).await;
 
-    // A read that finds nothing may have used the wrong API.
-    match (op, &result) {
-        (Op::Get { key, .. }, Err(error)) if error.code() == Some(Code::KeyNotFound) => {
-            if let Some(Hint { kind, remedy }) = key_hints::for_key(&client, mode, key).await {
-                let cause = format!("The key exists among the {kind}, which are separate.");
-                return Err(not_found(key).with_cause(cause).with_remedy(remedy));
-            }
-        }
-        (Op::Scan { range, limit, .. }, Ok(0)) if *limit != Some(0) && !scope.has_mode() => {
-            if let Some(Hint { kind, remedy }) =
-                key_hints::for_range(&client, mode, range.clone()).await
-            {
-                note(global, &format!("the range has no {mode} keys, but it has {kind}; {remedy}"));
-            }
-        }
-        _ => {}
-    }
-    result
+    scope.hints(global, &client, mode).explain(op, result).await
 }
 
 impl ScopeArgs {
     /// Returns whether the user has chosen a key mode.
     pub(super) fn has_mode(&self) -> bool {
         self.raw || self.txn
+    }
+
+    pub(super) fn hints<'a>(
+        &self,
+        global: &'a Global,
+        client: &'a Client,
+        mode: KeyMode,
+    ) -> Hints<'a> {
+        Hints { global, client, mode, is_deliberate: self.has_mode() }
     }
 
     /// Connects to the cluster and selects the keyspace.
@@ -548,10 +540,13 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     match Client::with_security(&global.endpoints(), options, config::security(global)?).await {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
-            Err(CliError::from(error).with_remedy(
-                "start a local cluster with tinykv dev, or connect to another one with -e \
-                 HOST:PORT",
-            ))
+            let remedy = if global.endpoints().iter().any(|it| port_owner::has_course_store(it)) {
+                "a tinykv-server is waiting on this machine: start tinyscheduler-server, or restart \
+                 the server with -standalone"
+            } else {
+                "start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT"
+            };
+            Err(CliError::from(error).with_remedy(remedy))
         }
         Err(error) if error.code() == Code::InvalidRequest => Err(CliError::from(error)
             .with_cause("A scheduler address must be a host name or IP address followed by a port.")
@@ -601,54 +596,52 @@ pub(super) async fn perform(
             report_swap(out, format, &key, swapped, previous.as_deref())
         }
         Op::Scan { range, limit, direction, keys_only } => {
-            scan_pages(Source::Raw(raw), range, limit, direction, keys_only, format, out).await
+            let scanner = raw.scanner(scan_options(range, limit, direction, keys_only));
+            print_scan(scanner, keys_only, format, out).await
         }
     }
 }
 
-/// The raw client or transaction that a scan reads from.
-#[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
-    Raw(&'a RawClient),
-    Txn(&'a Transaction),
-}
-
-/// Scans and prints `range` one page at a time, so that memory use and time to first output do not
-/// grow with the range. Returns the number of pairs printed.
-pub(super) async fn scan_pages(
-    source: Source<'_>,
-    mut range: KeyRange,
+pub(super) fn scan_options(
+    range: KeyRange,
     limit: Option<usize>,
     direction: Direction,
+    keys_only: bool,
+) -> ScanOptions {
+    let mut options = ScanOptions::new(range);
+    options.limit = limit.unwrap_or(usize::MAX);
+    options.direction = direction;
+    options.keys_only = keys_only;
+    options
+}
+
+/// Prints a scan in blocks, so that memory use and time to first output do not grow with the range.
+/// Returns the number of pairs printed.
+pub(super) async fn print_scan(
+    mut scanner: Scanner,
     keys_only: bool,
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
     let mut printed = 0;
     loop {
-        let page = limit.map_or(limits::CLIENT_SCAN_PAGE, |limit| {
-            (limit - printed).min(limits::CLIENT_SCAN_PAGE)
-        });
-        let pairs = match source {
-            Source::Raw(raw) => raw.scan_with(range.clone(), page, direction, keys_only).await?,
-            Source::Txn(txn) => txn.scan_with(range.clone(), page, direction, keys_only).await?,
-        };
-
-        write_pairs(out, format, &pairs, keys_only, printed == 0)?;
-        out.flush()?;
-        printed += pairs.len();
-
-        if pairs.len() != page || Some(printed) == limit {
+        // A table aligns the rows of one block, so join the small first pages.
+        let mut block = Vec::new();
+        let mut bytes = 0;
+        while block.len() < limits::CLIENT_SCAN_PAGE
+            && bytes < limits::CLIENT_BATCH_BYTES_MAX
+            && let Some(page) = scanner.next_page().await?
+        {
+            bytes += page.iter().map(|pair| pair.value.len()).sum::<usize>();
+            block.extend(page);
+        }
+        if block.is_empty() {
             return Ok(printed);
         }
-        let Some(last) = pairs.last() else { return Ok(printed) };
-        match direction {
-            Direction::Forward => range.start = successor(&last.key),
-            // The reverse scan ends at the empty key. Using that key as the next end key would make
-            // the range unbounded.
-            Direction::Reverse if last.key.is_empty() => return Ok(printed),
-            Direction::Reverse => range.end = last.key.clone(),
-        }
+
+        write_pairs(out, format, &block, keys_only, printed == 0)?;
+        out.flush()?;
+        printed += block.len();
     }
 }
 

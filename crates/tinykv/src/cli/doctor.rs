@@ -188,7 +188,11 @@ fn check_encryption(config: &Config) -> Option<Finding> {
 
 fn to_text(findings: &[Finding], style: Style) -> String {
     let row = |finding: &Finding| {
-        let verdict = if finding.good { "ok" } else { "!" };
+        let verdict = match (finding.good, &finding.remedy) {
+            (true, None) => "ok",
+            (true, Some(_)) => "note",
+            (false, _) => "!",
+        };
         vec![verdict.to_owned(), finding.check.to_owned(), finding.found.clone()]
     };
     let columns = [("", Align::Left); 3];
@@ -357,8 +361,8 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
         findings.push(Finding::passed("cluster", "all keys are available for reads and writes"));
     }
 
-    // Keeping old versions is valid and costs only space. Print the advice, but mark the finding as
-    // passed.
+    // Keeping old versions is valid and costs only space. The advice is therefore a note, which
+    // does not change the exit code.
     findings.extend(snapshot.gc_advice().map(|advice| Finding {
         good: true,
         ..Finding::failed("gc", advice.finding, advice.remedy)

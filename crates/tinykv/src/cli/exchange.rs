@@ -15,7 +15,8 @@ use std::{
 
 use backup::{KeySet, PairReader};
 use clap::{Args, ValueEnum};
-use types::{ApiMode, Code, KeyMode, KeyRange};
+use client::Direction;
+use types::{ApiMode, Cf, Code, KeyMode, KeyRange};
 
 use super::{
     CliError, Global,
@@ -99,8 +100,14 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     block_on(async {
         let client = text.scope.connect(global).await?;
         check_modes_are_known(global, &client, &text.scope).await?;
-        let mut pairs =
-            PairReader::new(&client, key_set(&client, &text.scope).await?, range).await?;
+        let key_set = key_set(&client, &text.scope).await?;
+        let mode = if key_set == KeySet::Txn { KeyMode::Txn } else { KeyMode::Raw };
+        if mode == KeyMode::Raw && text.scope.cf == Cf::Default {
+            // Unlike the export's own RPC, this read fails in a transactional cluster.
+            client.raw().scan_with(range.clone(), 1, Direction::Forward, true).await?;
+        }
+        text.scope.hints(global, &client, mode).check_range(range.clone()).await;
+        let mut pairs = PairReader::new(&client, key_set, range).await?;
 
         let (out, pending): (Box<dyn Write>, _) = match text.file() {
             Some(path) => {

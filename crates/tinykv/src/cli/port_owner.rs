@@ -46,6 +46,16 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     })
 }
 
+/// Returns whether `endpoint` is the default scheduler port of this machine, and a `tinykv-server`
+/// listens on the default store port beside it.
+pub(super) fn has_course_store(endpoint: &str) -> bool {
+    let Ok(scheduler) = endpoint.parse::<SocketAddr>() else { return false };
+    let store = SocketAddr::new(scheduler.ip(), 20160);
+    scheduler.ip().is_loopback()
+        && scheduler.port() == 2379
+        && owner(store).is_some_and(|owner| owner.name == "tinykv-server")
+}
+
 /// Returns whether a file descriptor in the `/proc` directory `process` links to one of `targets`.
 fn has_open_file(process: &Path, targets: &[String]) -> bool {
     let Ok(files) = fs::read_dir(process.join("fd")) else { return false };

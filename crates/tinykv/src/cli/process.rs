@@ -15,6 +15,7 @@
 //! `tinykv dev` is interactive. It prints human-readable messages to stderr, unless stderr carries
 //! structured logs. The other commands run as services and write only log records.
 
+mod banner;
 mod fault_commands;
 mod memory;
 
@@ -36,8 +37,9 @@ use server::{
     logging,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use types::{Code, limits::DRAIN_TIMEOUT};
+use types::{Code, KeyMode, limits::DRAIN_TIMEOUT};
 
+use self::banner::Banner;
 use super::{CliError, Exit, config::warning_text, output, port_owner};
 use crate::Cluster;
 
@@ -56,7 +58,7 @@ pub(super) struct Launch {
     pub(super) loaded: Loaded,
     /// The roles to run: scheduler, store or both.
     pub(super) roles: Roles,
-    /// Whether this is `tinykv-server` without arguments, which may add a scheduler to `roles`.
+    /// Whether this is a bare or standalone `tinykv-server`, which may add a scheduler to `roles`.
     pub(super) is_bare: bool,
     /// The file to write the listen addresses to once the server is ready.
     pub(super) ready_file: Option<PathBuf>,
@@ -174,7 +176,8 @@ async fn serve(
         stopped = signals.next() => return Ok(stopped),
         started = start(launch) => started.map_err(|error| explain_start(launch, &error))?,
     };
-    announce(launch, server.ready(), elapsed())?;
+    let key_mode = server.storage().and_then(|storage| storage.key_mode());
+    announce(launch, server.ready(), key_mode, elapsed())?;
 
     match wait_for_stop(launch, &mut signals, server.stopped()).await {
         Ok(stopped) => {
@@ -197,7 +200,7 @@ async fn serve_with_faults(
         () = &mut orphaned => return Ok(StopSignal::Terminated),
         started = starting => started.map_err(|error| explain_start(launch, &error))?,
     };
-    announce(launch, cluster.ready().clone(), elapsed())?;
+    announce(launch, cluster.ready().clone(), None, elapsed())?;
 
     let stopped = tokio::select! {
         stopped = wait_for_stop(launch, &mut signals, cluster.failure()) => stopped,
@@ -317,7 +320,12 @@ fn mentions_address(message: &str, addr: &str) -> bool {
 
 /// Announces that the server is ready: writes the ready file, prints the addresses and the banner
 /// if enabled, and logs the event.
-fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliError> {
+fn announce(
+    launch: &Launch,
+    ready: Ready,
+    key_mode: Option<KeyMode>,
+    elapsed: Duration,
+) -> Result<(), CliError> {
     let config = &launch.loaded.config;
     let addresses = Addresses::new(config, &ready);
     let json = addresses.to_json();
@@ -337,8 +345,9 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
             scheme: if config.security.ca_path.as_os_str().is_empty() { "http" } else { "https" },
             memory_limit: config.memory.limit.bytes(),
             memory_used: server::resident_bytes(),
-            has_auto_key_mode: config.storage.api == types::ApiMode::V1
-                && config.storage.key_mode.is_none(),
+            api_mode: config.storage.api,
+            key_mode: key_mode.or(config.storage.key_mode),
+            has_gc: !config.gc.life_time.is_zero(),
             elapsed,
         };
         launch.print_message(&banner.to_string());
@@ -559,68 +568,6 @@ impl Signals {
                 }
             }
         }
-    }
-}
-
-/// The startup banner of `tinykv dev`.
-struct Banner<'a> {
-    version: &'a str,
-    cluster_id: u64,
-    data: Option<&'a Path>,
-    addresses: &'a Addresses,
-    /// The URL scheme of the status servers: `http` or `https`.
-    scheme: &'a str,
-    memory_limit: u64,
-    memory_used: Option<u64>,
-    /// Whether the first write decides the key mode.
-    has_auto_key_mode: bool,
-    elapsed: Duration,
-}
-
-impl std::fmt::Display for Banner<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let data = match self.data {
-            Some(path) => {
-                format!("data in {} (use --memory for a throwaway cluster)", path.display())
-            }
-            None => "data in memory, lost on exit".to_owned(),
-        };
-        writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
-
-        let schedulers = self.addresses.schedulers.join("  ");
-        writeln!(f, "  scheduler  {schedulers:<18} PD endpoint for TiKV clients")?;
-        if let Some(url) = &self.addresses.dashboard {
-            writeln!(f, "  dashboard  {url}")?;
-        }
-        writeln!(f, "  store      {}", self.addresses.stores.join("  "))?;
-        for status in &self.addresses.status {
-            writeln!(f, "  status     {}://{status}/metrics", self.scheme)?;
-        }
-        write!(f, "  memory     {} limit", output::bytes(self.memory_limit))?;
-        match self.memory_used {
-            Some(used) => writeln!(f, " · {} used\n", output::bytes(used))?,
-            None => writeln!(f, "\n")?,
-        }
-
-        let endpoint = match self.addresses.scheduler.as_deref() {
-            None | Some("127.0.0.1:2379") => String::new(),
-            // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
-            Some(other) if other.starts_with('[') => format!(" -e '{other}'"),
-            Some(other) => format!(" -e {other}"),
-        };
-        writeln!(
-            f,
-            "ready in {:.2} s — try:  tinykv put hello world{endpoint} && tinykv get \
-             hello{endpoint}",
-            self.elapsed.as_secs_f64()
-        )?;
-        if self.has_auto_key_mode {
-            writeln!(
-                f,
-                "The first write pins the key mode. For transactions or TiDB, use put --txn."
-            )?;
-        }
-        writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")
     }
 }
 

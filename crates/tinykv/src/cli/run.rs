@@ -33,6 +33,7 @@ pub(super) struct DevArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     stores: Option<u16>,
     /// Zones to assign to the stores in turn, such as a,b,c. Starts one store per zone by default.
+    /// The data directory remembers them.
     /// With --faults, the line {"op":"crash_zone","zone":"a"} crashes a zone.
     #[arg(long, value_name = "NAME,...")]
     zones: Option<String>,

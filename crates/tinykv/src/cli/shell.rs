@@ -74,6 +74,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         runtime,
         global: global.clone(),
         pin_notice,
+        scope: args.scope,
         mode,
         is_interactive,
         timing_enabled: is_interactive,
@@ -85,10 +86,13 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     } else {
         repl.run_script(io::stdin().lock(), args.keep_going)
     };
-    match repl.txn {
-        Some(_) => result.and(repl.rollback()),
-        None => result,
-    }
+
+    // An interrupted commit may also still hold locks.
+    repl.txn = None;
+    result.and(repl.wait(async {
+        repl.txns.idle().await;
+        Ok(())
+    }))
 }
 
 /// Whether the shell should read another line or exit.
@@ -107,6 +111,7 @@ struct Repl {
     runtime: tokio::runtime::Runtime,
     global: Global,
     pin_notice: PinNotice,
+    scope: ScopeArgs,
     mode: KeyMode,
     is_interactive: bool,
     timing_enabled: bool,
@@ -284,14 +289,16 @@ impl Repl {
         let format = self.global.output;
 
         let mut txn = self.txn.take();
+        let mode = if txn.is_some() { KeyMode::Txn } else { self.mode };
         let result = self.wait(async {
-            match (&mut txn, self.mode) {
+            let result = match (&mut txn, mode) {
                 (Some(txn), _) => txn_data::perform(op, txn, format, &mut out).await,
                 (None, KeyMode::Raw) => data::perform(op, &self.raw, format, &mut out).await,
                 (None, KeyMode::Txn) => {
                     txn_data::perform_autocommit(op, &self.txns, format, &mut out).await
                 }
-            }
+            };
+            self.scope.hints(&self.global, &self.client, mode).explain(op, result).await
         });
         self.txn = txn;
         if op.is_write() {

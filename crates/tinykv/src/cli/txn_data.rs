@@ -8,7 +8,7 @@ use types::{Bytes, Code, limits};
 
 use super::{
     CliError, Format,
-    data::{self, Op, Source},
+    data::{self, Op},
 };
 
 /// A conflict usually changes the value, so the second attempt of a compare-and-swap ends with a
@@ -50,8 +50,8 @@ pub(super) async fn perform(
             Ok(found.len())
         }
         Op::Scan { range, limit, direction, keys_only } => {
-            let source = Source::Txn(txn);
-            data::scan_pages(source, range, limit, direction, keys_only, format, out).await
+            let scanner = txn.scanner(data::scan_options(range, limit, direction, keys_only));
+            data::print_scan(scanner, keys_only, format, out).await
         }
         Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. } => {
             Err(raw_only("transactional keys do not support a TTL"))
@@ -140,5 +140,5 @@ pub(super) async fn commit(
 fn raw_only(message: &str) -> CliError {
     CliError::new(Code::Unsupported, message)
         .with_cause("This command works only on raw keys.")
-        .with_remedy("if this cluster holds raw data, pass --raw, or type \\raw in the shell")
+        .with_remedy("use a raw key: pass --raw, or type \\raw in the shell")
 }

@@ -36,8 +36,11 @@ const BATCH_BYTES: usize = 64 << 10;
 pub(super) struct WatchArgs {
     /// Prefix of the keys to watch: text with optional \x00 escapes, or hexadecimal with a 0x
     /// prefix. Pass an empty string for all keys.
-    #[arg(value_parser = parse_key)]
-    prefix: Key,
+    #[arg(value_parser = parse_key, required_unless_present = "prefix_option")]
+    prefix: Option<Key>,
+    /// The prefix, as an option instead of an argument.
+    #[arg(long = "prefix", value_name = "KEY", value_parser = parse_key, conflicts_with = "prefix")]
+    prefix_option: Option<Key>,
     /// Print the current keys first.
     #[arg(long, conflicts_with = "since")]
     snapshot: bool,
@@ -80,7 +83,9 @@ pub(super) fn run(global: &Global, args: &WatchArgs) -> Result<(), CliError> {
 
 impl WatchArgs {
     fn options(&self) -> WatchOptions {
-        let mut options = WatchOptions::prefix(self.prefix.0.clone());
+        let prefix = self.prefix.as_ref().or(self.prefix_option.as_ref());
+        let mut options =
+            WatchOptions::prefix(prefix.expect("clap should require a prefix").0.clone());
         options.key_mode = match (self.scope.raw, self.scope.txn) {
             (true, _) => Some(KeyMode::Raw),
             (_, true) => Some(KeyMode::Txn),
@@ -109,6 +114,11 @@ impl Printer<'_> {
         let client = self.args.scope.connect(self.global).await?;
         let mut watch = client.watch(self.args.options()).await.map_err(explain)?;
         self.checkpoint = Some(watch.token());
+        if let Some(mode) = watch.key_mode() {
+            let hints = self.args.scope.hints(self.global, &client, mode);
+            hints.check_range(self.args.options().range).await;
+        }
+
         if self.global.output == Format::Table && !self.args.once {
             let keys = match watch.key_mode() {
                 Some(KeyMode::Raw) => "raw keys",

@@ -94,6 +94,7 @@ impl ClusterBuilder {
     pub async fn start(mut self) -> Result<Cluster> {
         // A single node of a replicated cluster would have no quorum.
         let persisted = PersistedNodes::of(&self.config);
+        let saved_zones = server::config::saved_zones(&self.config);
         let node = &mut self.config.node;
         if node.stores == 1 {
             node.stores = persisted.stores.max(node.zones.len()).max(1);
@@ -104,6 +105,10 @@ impl ClusterBuilder {
 
         node.check_zones()
             .map_err(|why| Error::new(Code::InvalidSetting, format!("node.zones {why}")))?;
+        if node.zones.is_empty() {
+            node.zones = saved_zones;
+        }
+
         let location_labels = &mut self.config.replication.location_labels;
         if !node.zones.is_empty() && location_labels.is_empty() {
             location_labels.push(NodeSettings::ZONE_LABEL.to_owned());

@@ -8,12 +8,15 @@ use std::{
 
 use client::shell::http;
 use eventually::eventually_blocking;
-use testkit::command::shell;
+use testkit::command::{Running, shell};
 use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node};
 use tokio::runtime::Runtime;
 use types::KeyMode;
 
-use crate::embedded::Patient;
+use crate::{
+    embedded::Patient,
+    processes::{EPHEMERAL_PORTS, TINYKV},
+};
 
 /// Removes the notice of a cluster's first write from a command's stderr.
 pub(crate) fn without_notice(stderr: &str) -> String {
@@ -229,6 +232,11 @@ fn missed_read_names_the_api_that_has_the_key() {
     for (script, hint) in [
         ("! tinykv get a", "use --txn"),
         ("tinykv scan --prefix a", "use --txn"),
+        ("tinykv export --prefix a", "use --txn"),
+        ("tinykv delete a", "use --txn"),
+        ("tinykv delete --prefix a --yes", "use --txn"),
+        ("tinykv watch --prefix a --once", "use --txn"),
+        ("! echo get a | tinykv shell", "use --txn"),
         ("! tinykv get --txn b", "use --raw"),
         ("! tinykv get c", "etcdctl"),
         ("! tinykv get d", "never written"),
@@ -236,6 +244,22 @@ fn missed_read_names_the_api_that_has_the_key() {
         // A command omits the hint if its search is slow.
         eventually_blocking(script, || fixture.run(script), |text| text.contains(hint));
     }
+}
+
+#[test]
+fn first_mistakes_get_a_command_that_works() {
+    let fixture = Fixture::start(Cluster::builder());
+    fixture.run("tinykv put --txn a 1");
+    fixture.expect("! tinykv keys", "'scan'");
+    fixture.expect("! tinykv export --raw", "TK4101");
+
+    let advice = "dev --data tinykv-v2 --config storage.api=v2";
+    fixture.expect("! tinykv put b 2 --ttl 1h", advice);
+    fixture.expect("! tinykv put b 2 --ttl 1h --raw", advice);
+
+    let args: Vec<_> = advice.split(' ').chain(EPHEMERAL_PORTS).collect();
+    let (_server, ready) = Running::start(TINYKV, fixture.dir.path(), &args);
+    fixture.run(&format!("tinykv put b 2 --ttl 1h -e {}", ready["scheduler"]));
 }
 
 #[test]

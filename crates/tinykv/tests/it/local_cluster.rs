@@ -45,6 +45,21 @@ async fn data_directory_is_not_reopened_without_a_quorum() {
     assert_eq!(cluster.unwrap().store_nodes().len(), 2);
 }
 
+#[tokio::test]
+async fn data_directory_remembers_its_zones() {
+    let dir = tempfile::tempdir().unwrap();
+    Running::start(TINYKV, dir.path(), &dev(&["--zones", "a,b"])).0.stop();
+
+    let (server, ready) = Running::start(TINYKV, dir.path(), &dev(&[]));
+    let (_, stores, _) =
+        output(TINYKV, dir.path(), &["stores", "-e", ready["scheduler"].as_str().unwrap()]);
+    assert!(stores.contains("zone=a") && stores.contains("zone=b"), "{stores}");
+    server.stop();
+
+    let cluster = Cluster::builder().data_dir(dir.path().join("tinykv-data")).start().await;
+    assert_eq!(cluster.unwrap().zone_stores("b").unwrap().len(), 1);
+}
+
 #[test]
 fn standalone_course_server_needs_no_other_process() {
     let dir = tempfile::tempdir().unwrap();
@@ -58,7 +73,10 @@ fn standalone_course_server_needs_no_other_process() {
 
 /// Starts a course binary without arguments on `host`, and waits for `line` in its log.
 fn start_bare(binary: &str, dir: &Path, host: &str, line: &str) -> Running {
-    let mut command = command(binary, dir);
+    start_on(command(binary, dir), host, line)
+}
+
+fn start_on(mut command: std::process::Command, host: &str, line: &str) -> Running {
     command.env("TINYKV_SERVER__ADDR", format!("{host}:20160"));
     command.env("TINYKV_SCHEDULER__ADDR", format!("{host}:2379"));
     command.env("TINYKV_SCHEDULER__ENDPOINTS", format!("{host}:2379"));
@@ -73,8 +91,11 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     let dir = tempfile::tempdir().unwrap();
     let host = unique_loopback_host();
     let start = |line| start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
+    let options = ["-e", &format!("{host}:2379")];
+    let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &options].concat());
 
     let server = start("first client");
+    assert!(run(&["get", "a"]).2.contains("start tinyscheduler-server"));
     let put = async |key: &'static str| {
         let mut client = TinyKvClient::new(wire::dial_lazy(&format!("{host}:20160")));
         let request = RawPutRequest { key: key.into(), value: "1".into(), ..Default::default() };
@@ -83,9 +104,10 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     tokio::join!(put("a"), put("b"), put("c"));
     drop(server);
 
-    let _server = start(": ready ");
-    let options = ["-e", &format!("{host}:2379")];
-    let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &options].concat());
+    drop(start(": ready "));
+    let mut with_flag = command(env!("CARGO_BIN_EXE_tinykv-server"), dir.path());
+    with_flag.args(["-loglevel", "info"]);
+    let _server = start_on(with_flag, &host, ": ready ");
     assert_eq!(run(&["get", "a"]).1, "1\n");
     assert!(
         run(&["config", "get", "raftstore.split-region-check-tick-interval"]).1.contains(" 0s")

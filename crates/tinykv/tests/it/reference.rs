@@ -54,9 +54,12 @@ fn help(path: &[String]) -> String {
 /// Returns the help text of the command at `path` and of all its subcommands, in depth-first order.
 fn help_tree(path: Vec<String>) -> Vec<(Vec<String>, String)> {
     let text = help(&path);
-    let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let children: Vec<Vec<String>> = listed
-        .take_while(|line| !line.is_empty())
+    let lists = text.split("\n\n").filter_map(|block| block.split_once(":\n"));
+    let children: Vec<Vec<String>> = lists
+        .filter(|(heading, _)| {
+            *heading == "Commands" || (path.is_empty() && heading.ends_with(" commands"))
+        })
+        .flat_map(|(_, list)| list.lines())
         .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
         .filter(|name| !["", "help"].contains(name))
         .map(|name| [&path[..], &[name.to_owned()]].concat())
@@ -118,12 +121,15 @@ fn cli_page_is_current() {
                     Each command also takes the global options, which are listed once, under \
                     `tinykv`.\n"
         .to_owned();
+    let get = without_global_options(&help(&["get".to_owned()]));
+    let shared = get.split_once("\nData:\n").unwrap().1.trim_end();
 
     for (path, text) in help_tree(Vec::new()) {
         let text = match path.first().map(String::as_str) {
             None => text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n"),
             Some("bench") => continue,
-            Some(_) => without_global_options(&text),
+            Some("get") => get.clone(),
+            Some(_) => without_global_options(&text).replace(shared, "      (as for get)"),
         };
         body += &command_section(&path, path.len().max(1) + 1, &text);
     }

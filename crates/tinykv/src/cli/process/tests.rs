@@ -103,9 +103,11 @@ fn ready_file_is_written_atomically_and_removed_when_stale() {
 fn banner_shows_addresses_and_example_command() {
     let config = Config::default();
     let addresses = Addresses::new(&config, &ready(true, true));
-    let banner = |data, addresses, memory_used| {
+    let banner = |data, addresses, memory_used: Option<u64>| {
         Banner {
-            has_auto_key_mode: true,
+            api_mode: types::ApiMode::V1,
+            key_mode: None,
+            has_gc: memory_used.is_none(),
             version: "0.1.0",
             cluster_id: 7_312_099,
             data,
@@ -126,8 +128,9 @@ fn banner_shows_addresses_and_example_command() {
       status     http://127.0.0.1:20180/metrics
       memory     256 MiB limit · 38.0 MiB used
 
-    ready in 0.14 s — try:  tinykv put hello world && tinykv get hello
-    The first write pins the key mode. For transactions or TiDB, use put --txn.
+    ready in 0.14 s — try:  tinykv put --txn hello world && tinykv get hello
+    The first write chooses transactional keys, or raw keys without --txn.
+    Old versions stay until you run:  tinykv config set gc.life-time=24h
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
     let elsewhere = Addresses {
@@ -144,8 +147,8 @@ fn banner_shows_addresses_and_example_command() {
       store      127.0.0.1:41002
       memory     256 MiB limit
 
-    ready in 0.14 s — try:  tinykv put hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
-    The first write pins the key mode. For transactions or TiDB, use put --txn.
+    ready in 0.14 s — try:  tinykv put --txn hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
+    The first write chooses transactional keys, or raw keys without --txn.
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
 }

@@ -1,0 +1,87 @@
+//! The text that `tinykv dev` prints when it is ready.
+
+use std::{path::Path, time::Duration};
+
+use types::{ApiMode, KeyMode};
+
+use super::Addresses;
+use crate::cli::output;
+
+/// The startup banner of `tinykv dev`.
+pub(super) struct Banner<'a> {
+    pub(super) version: &'a str,
+    pub(super) cluster_id: u64,
+    pub(super) data: Option<&'a Path>,
+    pub(super) addresses: &'a Addresses,
+    /// The URL scheme of the status servers: `http` or `https`.
+    pub(super) scheme: &'a str,
+    pub(super) memory_limit: u64,
+    pub(super) memory_used: Option<u64>,
+    pub(super) api_mode: ApiMode,
+    pub(super) key_mode: Option<KeyMode>,
+    pub(super) has_gc: bool,
+    pub(super) elapsed: Duration,
+}
+
+impl std::fmt::Display for Banner<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let data = match self.data {
+            Some(path) => {
+                format!("data in {} (use --memory for a throwaway cluster)", path.display())
+            }
+            None => "data in memory, lost on exit".to_owned(),
+        };
+        writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
+
+        let schedulers = self.addresses.schedulers.join("  ");
+        writeln!(f, "  scheduler  {schedulers:<18} PD endpoint for TiKV clients")?;
+        if let Some(url) = &self.addresses.dashboard {
+            writeln!(f, "  dashboard  {url}")?;
+        }
+        writeln!(f, "  store      {}", self.addresses.stores.join("  "))?;
+        for status in &self.addresses.status {
+            writeln!(f, "  status     {}://{status}/metrics", self.scheme)?;
+        }
+        write!(f, "  memory     {} limit", output::bytes(self.memory_limit))?;
+        match self.memory_used {
+            Some(used) => writeln!(f, " · {} used\n", output::bytes(used))?,
+            None => writeln!(f, "\n")?,
+        }
+
+        let endpoint = match self.addresses.scheduler.as_deref() {
+            None | Some("127.0.0.1:2379") => String::new(),
+            // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
+            Some(other) if other.starts_with('[') => format!(" -e '{other}'"),
+            Some(other) => format!(" -e {other}"),
+        };
+        let (put, get, keys) = match (self.api_mode, self.key_mode) {
+            (ApiMode::V2, _) => {
+                ("put --txn", "get --txn", "Without --txn, commands use the separate raw keys.")
+            }
+            (ApiMode::V1Ttl, _) | (_, Some(KeyMode::Raw)) => {
+                ("put", "get", "This cluster holds raw keys.")
+            }
+            (_, Some(KeyMode::Txn)) => ("put", "get", "This cluster holds transactional keys."),
+            (_, None) => (
+                "put --txn",
+                "get",
+                "The first write chooses transactional keys, or raw keys without --txn.",
+            ),
+        };
+        writeln!(
+            f,
+            "ready in {:.2} s — try:  tinykv {put} hello world{endpoint} && tinykv {get} \
+             hello{endpoint}\n{keys}",
+            self.elapsed.as_secs_f64()
+        )?;
+
+        let has_versions = self.api_mode != ApiMode::V1Ttl && self.key_mode != Some(KeyMode::Raw);
+        if has_versions && !self.has_gc {
+            writeln!(
+                f,
+                "Old versions stay until you run:  tinykv config set gc.life-time=24h{endpoint}"
+            )?;
+        }
+        writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")
+    }
+}
