@@ -82,8 +82,10 @@ func load(ctx context.Context, api, scheduler string, members []string) error {
 }
 
 // loadRoutes accesses every region, so that the measurements include no route lookups.
-func loadRoutes(ctx context.Context, access writeFunc) error {
-	return forEachKey(keysPerRegionMin, func(index int) error { return access(ctx, keyAt(index), randomValue()) })
+func loadRoutes(ctx context.Context, access writeFunc, regions int) error {
+	// With an odd step, each goroutine gets the keys of one client, so transactions do not conflict.
+	step := (keyCount/regions - 1) | 1
+	return forEachKey(step, func(index int) error { return access(ctx, keyAt(index), randomValue()) })
 }
 
 // split divides the keys evenly among the regions, and waits until their leaders are balanced.

@@ -150,7 +150,7 @@ func compareClusters(ctx context.Context, opts options, api string, regions int)
 				{"etcd", w.etcd, members, servers.pids[tinykvProcesses:]},
 			}
 			name := fmt.Sprintf("%-9s %5d regions %s", w.name, regions, keys)
-			if err := compare(servers.ctx, opts, name, systems, distributions[keys]); err != nil {
+			if err := compare(servers.ctx, opts, name, regions, systems, distributions[keys]); err != nil {
 				return fmt.Errorf("%s: %w", w.name, err)
 			}
 		}
@@ -159,7 +159,7 @@ func compareClusters(ctx context.Context, opts options, api string, regions int)
 }
 
 // compare runs all rounds of a workload and prints the results.
-func compare(ctx context.Context, opts options, name string, systems [2]system, keys distribution) error {
+func compare(ctx context.Context, opts options, name string, regions int, systems [2]system, keys distribution) error {
 	var operations [2]writeFunc
 	for i, s := range systems {
 		operation, client, err := s.connect(ctx, s.endpoints)
@@ -169,7 +169,7 @@ func compare(ctx context.Context, opts options, name string, systems [2]system, 
 		defer client.Close()
 		operations[i] = operation
 	}
-	if err := loadRoutes(ctx, operations[0]); err != nil {
+	if err := loadRoutes(ctx, operations[0], regions); err != nil {
 		return err
 	}
 

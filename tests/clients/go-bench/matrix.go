@@ -38,7 +38,7 @@ func (m *matrix) registerFlags() {
 	listFlag(&m.keys, "keys", "uniform,zipfian", func(name string) (string, bool) {
 		return name, distributions[name] != nil
 	})
-	listFlag(&m.workloads, "workloads", "raw-get,raw-put,txn-read,txn-write", func(name string) (workload, bool) {
+	listFlag(&m.workloads, "workloads", "raw-get,raw-put,txn-read,txn-write,txn-transfer,txn-get10,txn-put10", func(name string) (workload, bool) {
 		i := slices.IndexFunc(workloads, func(w workload) bool { return w.name == name })
 		return workloads[max(i, 0)], i >= 0
 	})

@@ -219,40 +219,25 @@ func openLoop(ctx context.Context, op operation, rate float64, warmup, duration 
 
 func rawBatch(client *rawkv.Client, width int) operation {
 	return func(ctx context.Context) error {
-		keys, values := randomPairs(width)
-		return client.BatchPut(ctx, keys, values)
+		values := make([][]byte, width)
+		for i := range values {
+			values[i] = randomValue()
+		}
+		return client.BatchPut(ctx, randomKeys(width), values)
 	}
 }
 
 func transaction(client *txnkv.Client, width int, readsFirst bool) operation {
 	return func(ctx context.Context) error {
-		txn, err := client.Begin()
-		if err != nil {
-			return err
-		}
-		txn.SetEnableAsyncCommit(true)
-		txn.SetEnable1PC(true)
-
-		keys, values := randomPairs(width)
-		if readsFirst {
-			_, err = txn.BatchGet(ctx, keys)
-		}
-		for i, key := range keys {
-			err = errors.Join(err, txn.Set(key, values[i]))
-		}
-		if err != nil {
-			return errors.Join(err, txn.Rollback())
-		}
-		return txn.Commit(ctx)
+		return shape{reads: readsFirst, writes: true}.run(ctx, client, randomKeys(width))
 	}
 }
 
-func randomPairs(count int) (keys, values [][]byte) {
+func randomKeys(count int) (keys [][]byte) {
 	for range count {
 		keys = append(keys, keyAt(lightKeys+rand.N(keyCount-lightKeys)))
-		values = append(values, randomValue())
 	}
-	return keys, values
+	return keys
 }
 
 // pin restricts all threads of the processes to one CPU.

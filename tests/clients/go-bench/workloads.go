@@ -25,12 +25,15 @@ type workload struct {
 	tinykv, etcd connectFunc
 }
 
-// workloads are named after the corresponding `tinykv bench` commands.
+// workloads on one key are named after the corresponding `tinykv bench` commands.
 var workloads = []workload{
 	{"raw-get", tinykvGet, etcdGet},
 	{"txn-read", tinykvTxnGet, etcdGet},
 	{"raw-put", tinykvPut, etcdPut},
 	{"txn-write", tinykvTxn, etcdTxn},
+	shape{keys: 2, reads: true, writes: true}.workload("txn-transfer"),
+	shape{keys: 10, reads: true}.workload("txn-get10"),
+	shape{keys: 10, writes: true}.workload("txn-put10"),
 }
 
 // tinykvPut writes with the raw API.

@@ -197,6 +197,9 @@ fn etcd(scale: Scale) -> Benchmark {
         ("Transactional gets", "txn-read"),
         ("Raw puts", "raw-put"),
         ("Single-key transactions", "txn-write"),
+        ("Transfers between 2 keys", "txn-transfer"),
+        ("Transactions that read 10 keys", "txn-get10"),
+        ("Transactions that write 10 keys", "txn-put10"),
     ];
     let columns = [
         ("Throughput, 1 region", " 1 regions*throughput*ratio", SPEEDUP),
