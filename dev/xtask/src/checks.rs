@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
 use crate::{
     programs::{self, BUILD_TIMEOUT, Engine},
-    run::{Executed, cargo, check, stream, stream_all, tests_passed},
+    run::{Executed, cargo, check, stream, stream_all, tests_passed, with_timeout},
     tidy,
 };
 
@@ -25,6 +25,21 @@ pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
     programs::with_python_module(command.args(["clippy", "--workspace", "--all-targets"]));
     stream(command.args(["--", "-D", "warnings"]))?;
     Ok(Executed::new(packages(root)?, "packages without warnings"))
+}
+
+/// Runs the `make` commands of the course guide. Each must run a test.
+pub(crate) fn course(root: &Path) -> anyhow::Result<Executed> {
+    let mut total = 0;
+    for project in 1..=4 {
+        let page = std::fs::read_to_string(root.join(format!("docs/course/project{project}.md")))?;
+        for target in page.lines().filter_map(|line| line.strip_prefix("make ")) {
+            let output = stream(with_timeout(BUILD_TIMEOUT, "make").current_dir(root).arg(target))?;
+            let passed = tests_passed(&output)?;
+            ensure!(passed > 0, "make {target} ran no test");
+            total += passed;
+        }
+    }
+    Ok(Executed::new(total, "tests of the course"))
 }
 
 pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
@@ -48,10 +63,11 @@ pub(crate) fn advisories(root: &Path) -> anyhow::Result<Executed> {
 
 /// The environment variables that set the iteration counts of randomised tests. Each entry is a
 /// variable's name and its default value.
-const ITERATIONS: [(&str, u64); 11] = [
+const ITERATIONS: [(&str, u64); 12] = [
     ("BACKUP_KILLS", 10),
     ("BACKUP_RESTORE_POINTS", 2),
     ("CLIENT_HISTORIES", 300),
+    ("CLIENT_MODEL_SEEDS", 90),
     ("CONVERGENCE_SEEDS", 16),
     ("COPROCESSOR_ARBITRARY_INPUTS", 400_000),
     ("COPROCESSOR_PLANS", 4_000),

@@ -143,6 +143,9 @@ pub(crate) const SUITES: &[Suite] = &[
         ]),
     Suite::new("grafana", Never, 1, "the Grafana queries", |root, _| browser::grafana(root))
         .needs(&[Program("prometheus")]),
+    Suite::new("course", Never, 12, "the commands of the course guide", |root, _| {
+        checks::course(root)
+    }),
     Suite::new("downstream", Never, 4, "tinykv as a dependency", |root, _| downstream::run(root)),
     Suite::new("public-api", Never, 15, "API compatibility", |root, _| public_api::run(root))
         .needs(&[History]),
