@@ -27,13 +27,19 @@ pub(super) fn parse() -> Cli {
         |mut error| {
             if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
                 && SCAN_SYNONYMS.contains(&name.as_str())
-                && std::env::args_os().nth(1).is_some_and(|first| first == name.as_str())
+                && !has_known_command()
             {
                 error.insert(ContextKind::SuggestedSubcommand, ContextValue::String("scan".into()));
             }
             error.exit()
         },
     )
+}
+
+/// Returns whether the arguments name a top-level command, as `tinykv gc list` does.
+fn has_known_command() -> bool {
+    let matches = Cli::command().ignore_errors(true).try_get_matches();
+    matches.is_ok_and(|matches| matches.subcommand().is_some())
 }
 
 fn grouped(command: Command) -> Command {

@@ -251,6 +251,7 @@ fn first_mistakes_get_a_command_that_works() {
     let fixture = Fixture::start(Cluster::builder());
     fixture.run("tinykv put --txn a 1");
     fixture.expect("! tinykv keys", "'scan'");
+    assert!(!fixture.run("! tinykv cert keys").contains("'scan'"));
     fixture.expect("! tinykv export --raw", "TK4101");
 
     let advice = "dev --data tinykv-v2 --config storage.api=v2";
