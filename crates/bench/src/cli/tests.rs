@@ -150,7 +150,7 @@ fn saturated_open_loop_reports_shed_requests() {
 
 #[test]
 fn checksum_mismatches_are_counted_as_errors() {
-    let (workload, load) = parse_workload("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
+    let (workload, load) = parse_workload("raw-get --clients 4 --keys 2 --seconds 0.2 --warmup 0");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
 
@@ -160,11 +160,17 @@ fn checksum_mismatches_are_counted_as_errors() {
         // that reads of all other keys fail.
         let strict = Rc::new(Dataset::new(b"", load.keys, load.value_size));
         let target = target.with_dataset(strict);
-        let generator = generator(workload, &load, &target);
-        let measurement = measure(&target, generator, &load.plan(load.warmup), &Progress::hidden())
-            .await
-            .unwrap();
-        WindowStats::new(&measurement)
+
+        // On a busy machine, a window can end before it has read both kinds of key.
+        loop {
+            let generator = generator(workload, &load, &target);
+            let plan = load.plan(load.warmup);
+            let measurement = measure(&target, generator, &plan, &Progress::hidden()).await;
+            let stats = WindowStats::new(&measurement.unwrap());
+            if stats.ops + stats.errors >= 50 {
+                break stats;
+            }
+        }
     });
 
     assert!(stats.error_kinds.checksum > 0);
