@@ -6,8 +6,8 @@ const PROMPT: &str = "$ cargo run -p sim -- ";
 
 /// Returns whether the simulator succeeds, and its output.
 fn sim(arguments: &str) -> (bool, String) {
-    let output =
-        Command::new(env!("CARGO_BIN_EXE_sim")).args(arguments.split(' ')).output().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sim"));
+    let output = command.args(arguments.split(' ')).output().expect("cannot run the simulator");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
