@@ -8,15 +8,12 @@ use std::{
 
 use client::shell::http;
 use eventually::eventually_blocking;
-use testkit::command::{Running, shell};
+use testkit::command::shell;
 use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node};
 use tokio::runtime::Runtime;
 use types::KeyMode;
 
-use crate::{
-    embedded::Patient,
-    processes::{EPHEMERAL_PORTS, TINYKV},
-};
+use crate::embedded::Patient;
 
 /// Removes the notice of a cluster's first write from a command's stderr.
 pub(crate) fn without_notice(stderr: &str) -> String {
@@ -247,7 +244,12 @@ fn missed_read_names_the_api_that_has_the_key() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn first_mistakes_get_a_command_that_works() {
+    use testkit::command::Running;
+
+    use crate::processes::{EPHEMERAL_PORTS, TINYKV};
+
     let fixture = Fixture::start(Cluster::builder());
     fixture.run("tinykv put --txn a 1");
     fixture.expect("! tinykv keys", "'scan'");
