@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::{task::JoinSet, time::timeout};
+use tokio::{
+    task::JoinSet,
+    time::{sleep_until, timeout},
+};
 use types::TimeStamp;
 
 use super::Client;
@@ -11,6 +14,9 @@ use crate::{
     changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start},
     request::Failure,
 };
+
+/// The longest time between two steps of a feed that a consumer waits for.
+const TICK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// A running [change feed](crate::changes).
 ///
@@ -24,6 +30,8 @@ pub struct Changes {
     timeout: Duration,
     /// The start timestamp, until the first call to `next`.
     first_input: Option<Input>,
+    /// The time of the last step, on the feed's clock.
+    stepped_at: Duration,
     tasks: JoinSet<Input>,
     failure: Option<Error>,
 }
@@ -47,6 +55,7 @@ impl Client {
             timeout: options.timeout,
             feed: Feed::new(options, start, layout, self.next_seed())?,
             first_input,
+            stepped_at: self.inner.epoch.elapsed(),
             tasks: JoinSet::new(),
             failure: None,
         })
@@ -98,7 +107,8 @@ impl Changes {
     fn step(&mut self, input: Input) -> Vec<Event> {
         let inner = &*self.client.inner;
         let mut outputs = Vec::new();
-        self.feed.step(inner.epoch.elapsed(), input, &mut inner.routes.lock(), &mut outputs);
+        self.stepped_at = inner.epoch.elapsed();
+        self.feed.step(self.stepped_at, input, &mut inner.routes.lock(), &mut outputs);
 
         let mut events = Vec::new();
         for output in outputs {
@@ -123,8 +133,11 @@ impl Changes {
             return input;
         }
 
-        let now = self.client.inner.epoch.elapsed();
-        let delay = self.feed.wake_at().map_or(self.timeout, |at| at.saturating_sub(now));
+        // The deadline must not depend on the start of this call. Even a sleep of zero is pending at
+        // first, so a consumer that cancels every call would never advance the feed.
+        let wake_at = self.feed.wake_at().unwrap_or(Duration::MAX);
+        let delay = wake_at.saturating_sub(self.stepped_at).min(TICK_INTERVAL_MAX);
+        let deadline = self.client.inner.epoch + self.stepped_at + delay;
         tokio::select! {
             Some(joined) = self.tasks.join_next() => match joined {
                 Ok(input) => input,
@@ -132,7 +145,7 @@ impl Changes {
                 // The runtime is shutting down.
                 Err(_) => Input::Tick,
             },
-            () = tokio::time::sleep(delay) => Input::Tick,
+            () = sleep_until(deadline) => Input::Tick,
         }
     }
 }

@@ -126,3 +126,18 @@ async fn consumer_that_cancels_every_call_learns_of_an_outage() {
         assert!(eventually("the watch fails", poll, Option::is_some).await.unwrap().is_retryable());
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_that_cancels_every_call_gets_every_change() {
+    let (_cluster, client) = start().await;
+    let mut watch = open(&client, WatchStart::Now).await;
+
+    for written in ["w/c", "w/d", "w/e"] {
+        commit(&client, &[written], Some("1")).await;
+        let poll = async || match watch.next().now_or_never()?.unwrap()? {
+            WatchEvent::Put { key, .. } => Some(key),
+            _ => None,
+        };
+        assert_eq!(eventually("the put arrives", poll, Option::is_some).await.unwrap(), written);
+    }
+}
