@@ -172,7 +172,9 @@ impl ClusterSnapshot {
 
         // Continue without a timestamp if the request fails. After a restart, the scheduler may
         // withhold timestamps while it waits for stores that are down.
-        let timestamp = client.txn().with_timeout(SETTLE_TIMEOUT).timestamp().await.ok();
+        let timestamp = client.txn().with_timeout(SETTLE_TIMEOUT).timestamp().await;
+        let timestamp =
+            timestamp.inspect_err(|error| tracing::debug!(%error, "cannot get a timestamp")).ok();
         let now_ms = timestamp.map_or_else(|| RealClock::new().wall_ms(), TimeStamp::physical_ms);
         let replicas = client.max_peer_count().await?;
 
