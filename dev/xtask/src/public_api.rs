@@ -23,10 +23,12 @@ const INNER_CRATES: [&str; 3] = ["config", "tls", "types"];
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let baseline = releases::last(root)?;
 
-    // The tool runs once, so optimising it would take longer than it saves.
+    // The tool runs once, so optimising it would take longer than it saves. Its own debug profile
+    // optimises all dependencies.
     let prefix = cache("public-api")?;
     let mut install = cargo(root, BUILD_TIMEOUT);
     install.args(["install", "--locked", "--debug", TOOL, "--root"]).arg(&prefix);
+    install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
     if let Err(error) = stream(&mut install) {
         return Ok(Executed::skipped(format!("cannot install {TOOL}: {error:#}")));
     }
