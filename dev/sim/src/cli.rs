@@ -102,6 +102,10 @@ pub(crate) struct Overrides {
     /// Placement rules of the `store` simulation. By default, some safety seeds use `learners`.
     #[arg(long, conflicts_with_all = ["machines", "mode", "sickness", "scope", "drill"])]
     rules: Option<runner::RuleKind>,
+    /// In the `store` simulation, keep isolating leaders that are slow to step down. Overrides
+    /// `--mode`.
+    #[arg(long, conflicts_with_all = ["sickness", "scope", "drill", "rules"])]
+    stale_leaders: bool,
     /// Name of a mutant (a deliberate bug) to enable.
     #[arg(long)]
     mutant: Option<String>,
@@ -140,7 +144,7 @@ impl Command {
 }
 
 fn settings<S: Simulation>(overrides: Overrides) -> Settings {
-    let Overrides { chaos, machines, engine, mode, sickness, scope, drill, rules, mutant } =
+    let Overrides { chaos, machines, engine, mode, sickness, scope, drill, rules, mutant, .. } =
         overrides;
     let mutant = mutant.map(|name| {
         let known = S::MUTANTS.iter().copied().flatten().find(|mutant| mutant.0 == name);
@@ -168,6 +172,7 @@ fn settings<S: Simulation>(overrides: Overrides) -> Settings {
         scope,
         drill: drill.or(defaults.drill),
         rules,
+        has_stale_leaders: overrides.stale_leaders || defaults.has_stale_leaders,
         ..defaults
     }
 }

@@ -61,6 +61,8 @@ pub struct Settings {
     pub has_feeds: bool,
     /// Whether a cluster has serializable transactions.
     pub has_serializable_txns: bool,
+    /// Whether a cluster run concentrates on transactions that reach a deposed leader.
+    pub has_stale_leaders: bool,
 }
 
 /// The storage engine of the simulated stores.
@@ -161,6 +163,7 @@ impl Settings {
             rules: None,
             has_feeds: false,
             has_serializable_txns: false,
+            has_stale_leaders: false,
         }
     }
 
@@ -338,6 +341,9 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     command += &flag("rules", settings.rules);
     if let Some(strength) = settings.drill {
         command += &format!(" --drill {strength}");
+    }
+    if settings.has_stale_leaders {
+        command += " --stale-leaders";
     }
     if let Some(mutant) = settings.mutant {
         command += &format!(" --mutant {mutant}");

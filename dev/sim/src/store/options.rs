@@ -140,6 +140,8 @@ pub(super) struct Options {
     pub(super) feed: Option<FeedWorkload>,
     /// Whether the clients run the serializable workloads.
     pub(super) has_serializable_txns: bool,
+    /// Whether every store has either the shortest or the longest election timeout.
+    has_extreme_timeouts: bool,
 }
 
 impl Options {
@@ -229,6 +231,7 @@ impl Options {
             sickness: None,
             feed: None,
             has_serializable_txns: false,
+            has_extreme_timeouts: false,
         };
         options.sample_from_other_streams(seed, swarm);
         options
@@ -450,10 +453,39 @@ impl Options {
         self.command_padding = 0;
     }
 
+    /// Makes it likely that a client reaches a deposed leader after another client has committed
+    /// through the new one. Random options rarely combine all the conditions for that.
+    pub(super) fn set_stale_leaders(&mut self, swarm: &Swarm) {
+        // A store with a long timeout steps down late, but it becomes a leader only by a transfer.
+        self.has_extreme_timeouts = true;
+        self.transfer_interval = 300_000;
+        self.replicas = swarm.machines.min(3);
+        self.regions_max = 3;
+        self.merge_interval = 0;
+        self.move_probability = 0.0;
+        self.round_trip_interval = 0;
+
+        // Many clients contend for few keys, and soon try another store.
+        self.clients = 1;
+        self.txn_clients = 8;
+        self.accounts = 4;
+        self.jobs = JobMix::None;
+        self.think_time = 150_000;
+        self.txn_rpc_timeout = 200_000;
+        for lag in [&mut self.apply_lag, &mut self.applied_delay, &mut self.read_delay] {
+            *lag = 20;
+        }
+    }
+
     /// Returns the configuration of a starting store. In safety mode, half of the starts change the
     /// settings that an operator can change. The liveness mode derives its time limits from them.
     pub(super) fn store_config(&self, store_id: StoreId, rng: &mut Rng) -> StoreConfig {
         let mut config = StoreConfig { store_id, ..self.store.clone() };
+        if self.has_extreme_timeouts {
+            let [shortest, .., longest] = ELECTION_TICKS;
+            config.set_timing(raftstore::TICK, 1, *pick(rng, &[shortest, longest]));
+            return config;
+        }
         if self.sickness.is_some() || rng.chance(0.5) {
             return config;
         }

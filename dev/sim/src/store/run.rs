@@ -161,7 +161,7 @@ impl Simulation for Stores {
     }
 
     fn required(settings: Settings) -> &'static [Required] {
-        if settings.selects_fault() || settings.rules.is_some() {
+        if settings.selects_fault() || settings.rules.is_some() || settings.has_stale_leaders {
             &[]
         } else if settings.mode == Some(Mode::Liveness) {
             REQUIRED_OF_LIVENESS
@@ -189,6 +189,7 @@ impl Simulation for Stores {
             scope,
             // At the highest latencies, Raft deposes a leader by itself.
             drill: (sickness == Some(Sickness::SlowNetwork)).then_some(0),
+            has_stale_leaders: name == "txn_lock_needs_no_lease",
             ..Self::DEFAULT_SETTINGS
         }
     }
@@ -1073,6 +1074,15 @@ impl Cluster {
 
 /// Samples the options of a run. The liveness mode also picks its own number of stores.
 fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Options) {
+    if settings.has_stale_leaders {
+        let mut swarm = Swarm::sample(root, settings.machines.or(Some(3)), &[]);
+        swarm.faults = vec![(FaultKind::IsolateLeader, 2 * SECOND)];
+        swarm.fault_duration = 3 * SECOND;
+        let mut options = Options::sample(root, &swarm, settings.engine);
+        options.set_stale_leaders(&swarm);
+        return (swarm, options);
+    }
+
     let Some(fault) = LastingFault::sample(root, settings) else {
         let options = Options::sample(root, &swarm, settings.engine);
         return (swarm, options);

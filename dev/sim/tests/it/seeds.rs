@@ -134,6 +134,16 @@ fn liveness_mode_catches_all_its_mutants() {
 }
 
 #[test]
+fn stale_leaders_cause_no_violations() {
+    let settings = Settings { has_stale_leaders: true, ..Settings::with_chaos(20 * SECOND) };
+    for seed in 1..=4 {
+        let run = Stores::run(seed, settings);
+        assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
+        assert!(run.counts["leaders_isolated"] > 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn store_simulation_catches_all_engine_mutants() {
     for (mutant, _) in engine::MUTANTS {
         let settings = Stores::mutant_settings(mutant);
