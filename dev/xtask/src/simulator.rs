@@ -19,6 +19,8 @@ pub(crate) enum World {
     Group,
     /// A cluster of stores with regions and transactions.
     Stores,
+    /// A cluster of stores whose transactions often reach a deposed leader.
+    StaleLeaders,
     /// A cluster of stores with consumers of change feeds.
     Feeds,
     /// A cluster of stores with serializable transactions.
@@ -59,7 +61,7 @@ fn simulator(
     let mut command = with_timeout(limit, programs::harness(root, harness)?.join("sim"));
     command.args(match world {
         World::Group => None,
-        World::Stores => Some("store"),
+        World::Stores | World::StaleLeaders => Some("store"),
         World::Feeds => Some("feed"),
         World::Serializable => Some("serializable"),
         World::Scheduler => Some("scheduler"),
@@ -105,6 +107,9 @@ pub(crate) fn seeds(root: &Path, world: World, budget: Budget) -> anyhow::Result
     let from = budget.from.to_string();
     let count = budget.amount.to_string();
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
+    if world == World::StaleLeaders {
+        command.arg("--stale-leaders");
+    }
     if let Some(minutes) = budget.minutes {
         command.args(["--minutes", &minutes.to_string()]);
     }

@@ -196,6 +196,10 @@ pub(crate) const SUITES: &[Suite] = &[
         simulator::seeds(root, World::Serializable, budget)
     })
     .scaled(150, 5_000, 10),
+    Suite::new("sim-stale-leaders", Never, 1, "simulated deposed leaders", |root, budget| {
+        simulator::seeds(root, World::StaleLeaders, budget)
+    })
+    .scaled(50, 1_000, 10),
 ];
 
 #[cfg(test)]
