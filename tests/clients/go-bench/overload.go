@@ -24,6 +24,8 @@ const (
 	lightKeys = keyCount / overloadRegions
 	// surgeDeadline is the time within which an operation of an open loop must succeed.
 	surgeDeadline = time.Second
+	// servedShare is the share of a load that must succeed if the stores keep up with it.
+	servedShare = 0.9
 	// recoveryTimeout is how long the next measurement waits for the stores to recover.
 	recoveryTimeout = time.Minute
 )
@@ -41,6 +43,9 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 	}
 	defer servers.close()
 	ctx = servers.ctx
+
+	// In the client's session, the servers would get less of their CPU whenever the client is busy.
+	servers.hasSessions = true
 	scheduler, err := servers.startTinykv(opts.tinykv)
 	if err != nil {
 		return err
@@ -81,7 +86,7 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 	closedLoop(ctx, op, opts.duration)
 
 	// Busy loops slow the servers down, so that the client is not the bottleneck.
-	for range 4 {
+	for range 16 {
 		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
 		if err != nil {
 			return err
@@ -89,13 +94,20 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 		defer stop()
 	}
 
-	capacity := closedLoop(ctx, op, 3*opts.duration)
+	capacity := findCapacity(ctx, cancelling(op), opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
+	if err := awaitRecovery(ctx, op, capacity/2, opts.duration); err != nil {
+		return err
+	}
+
 	measure := func(label string, op operation) error {
-		goodput := float64(len(openLoop(ctx, op, 2*capacity, opts.duration, opts.duration))) / opts.duration.Seconds()
-		fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, goodput/capacity, capacity)
+		served := goodput(ctx, op, 2*capacity, opts.duration, opts.duration)
+		if served >= servedShare*2*capacity {
+			return fmt.Errorf("%.0f %s per second did not overload the stores; rerun on an idle machine", 2*capacity, name)
+		}
+		fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, served/capacity, capacity)
 		return awaitRecovery(ctx, op, capacity/2, opts.duration)
 	}
 	if err := measure("cancelled", cancelling(op)); err != nil {
@@ -104,10 +116,28 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 	return errors.Join(measure("expired", op), context.Cause(ctx))
 }
 
-// awaitRecovery keeps up a normal load until 90% of it succeeds for one period.
+// findCapacity raises the load until the stores fall behind twice in a row, and returns the highest
+// throughput. A closed loop gives only a lower bound, because its clients wait for round trips and backoffs.
+func findCapacity(ctx context.Context, op operation, period time.Duration) float64 {
+	capacity := closedLoop(ctx, op, period)
+	rate := capacity
+	for misses := 0; misses < 2 && rate > 0; {
+		rate *= 1.25
+		served := goodput(ctx, op, rate, surgeDeadline, period/2)
+		capacity = max(capacity, served)
+		if served >= servedShare*rate {
+			misses = 0
+		} else {
+			misses++
+		}
+	}
+	return capacity
+}
+
+// awaitRecovery keeps up a normal load until the stores serve it for one period.
 func awaitRecovery(ctx context.Context, op operation, rate float64, period time.Duration) error {
 	for start := time.Now(); time.Since(start) < recoveryTimeout; {
-		if float64(len(openLoop(ctx, op, rate, 0, period))) >= 0.9*rate*period.Seconds() {
+		if goodput(ctx, op, rate, 0, period) >= servedShare*rate {
 			return nil
 		}
 	}
@@ -191,6 +221,11 @@ func closedLoop(ctx context.Context, op operation, duration time.Duration) float
 	}
 	group.Wait()
 	return float64(succeeded.Load()) / (duration / 2).Seconds()
+}
+
+// goodput returns the operations per second of an open loop that met their deadline.
+func goodput(ctx context.Context, op operation, rate float64, warmup, duration time.Duration) float64 {
+	return float64(len(openLoop(ctx, op, rate, warmup, duration))) / duration.Seconds()
 }
 
 // openLoop starts operations at a fixed rate. It returns the latencies of those that started after

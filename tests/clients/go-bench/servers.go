@@ -33,6 +33,8 @@ type servers struct {
 	processes sync.WaitGroup
 	// pids lists the processes in the order of their start.
 	pids []int
+	// hasSessions starts each server in its own session. Linux shares a CPU evenly among sessions.
+	hasSessions bool
 }
 
 // newServers creates the temporary directory under parent. The caller must call close.
@@ -69,7 +71,7 @@ func (s *servers) start(name, binary string, args ...string) error {
 		return strings.HasPrefix(variable, "ETCD_") || strings.HasPrefix(variable, "TINYKV_")
 	})
 	// Pdeathsig kills the server even if this program crashes or is killed.
-	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	command.SysProcAttr = &syscall.SysProcAttr{Setsid: s.hasSessions, Setpgid: !s.hasSessions, Pdeathsig: syscall.SIGKILL}
 	if err := command.Start(); err != nil {
 		return fmt.Errorf("cannot start %s: %w", name, err)
 	}
