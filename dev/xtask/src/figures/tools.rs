@@ -21,7 +21,7 @@ use crate::{
     tidb,
 };
 
-/// The time limit of one benchmark. The longest one takes about nine minutes.
+/// The time limit of one benchmark. The longest one takes about twelve minutes.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The pip requirement for the baseline of the Python table, whose header names the version.
