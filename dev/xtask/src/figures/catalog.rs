@@ -1,6 +1,7 @@
 //! The published figures: how each one is measured, labelled and judged.
 //!
-//! All benchmarks together take over an hour, so add only figures that a reader needs.
+//! All benchmarks together should take under an hour. They exceed that, so add only figures that a
+//! reader needs.
 
 /// The size and duration of the benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
