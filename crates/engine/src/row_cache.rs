@@ -120,6 +120,12 @@ impl RowCache {
         RowCache { loan, ..self }
     }
 
+    /// Blocks all users of the cache until the result is dropped.
+    #[cfg(all(test, any(feature = "fjall", feature = "rocksdb")))]
+    pub(crate) fn lock_all(&self) -> impl Sized {
+        Vec::from_iter(self.sets.iter().map(lock))
+    }
+
     fn spare_bytes(&self, peak_bytes: usize) -> u64 {
         let capacity = self.sets.len() * SET_BYTES;
         (capacity - peak_bytes.next_multiple_of(capacity / LOAN_STEPS)) as u64

@@ -105,6 +105,8 @@ struct Core {
     /// these operations never overlap.
     lock_keys: Mutex<LockKeys>,
     published: ArcSwapOption<View>,
+    /// A copy of the writer's state for [`Core::inspect`], while a large batch holds the lock.
+    writer_copy: ArcSwapOption<Writer>,
     /// The sequence number of the last written batch. Readers compare it with the published
     /// snapshot's number to tell, without locking, whether that snapshot is up to date.
     last_written: AtomicU64,
@@ -165,6 +167,13 @@ struct Writer {
 }
 
 impl Writer {
+    /// Returns a copy that shares the trees and has no arenas.
+    fn copy(&self) -> Writer {
+        let newest = self.newest.clone();
+        let draining = self.draining.clone();
+        Writer { newest, draining, arenas: Default::default(), ..*self }
+    }
+
     /// Returns true if the unflushed writes are worth a flush before the buffer is full.
     fn wants_flush(&self) -> bool {
         self.unflushed >= IDLE_FLUSH_BYTES_MIN || self.has_deletions
@@ -234,6 +243,7 @@ impl WriteBuffer {
             shared: Arc::new(Shared { writer: Mutex::new(writer), condvar: Condvar::new() }),
             lock_keys,
             published: ArcSwapOption::from_pointee(view),
+            writer_copy: ArcSwapOption::empty(),
             last_written: AtomicU64::new(0),
             last_durable: AtomicU64::new(0),
             reads: AtomicUsize::new(0),
@@ -297,6 +307,16 @@ impl Core {
         self.shared.writer()
     }
 
+    /// Reads the writer's state without waiting for a large batch, which can hold the lock for over
+    /// 100 ms. The Raft poller and the network threads check the engine's status periodically, and
+    /// would otherwise stall the requests of all regions.
+    fn inspect<T>(&self, read: impl FnOnce(&Writer) -> T) -> T {
+        match self.writer_copy.load_full() {
+            Some(copy) => read(&copy),
+            None => read(&self.writer()),
+        }
+    }
+
     fn check_poison(&self) -> Result<()> {
         self.poison.check()?;
         self.engine.check_poison()
@@ -329,7 +349,8 @@ impl Core {
         // A published snapshot lets readers continue during the batch, but the batch must then copy
         // every tree node that it changes. While writes outnumber reads, a reader waits instead.
         let favours_reads = self.reads.swap(0, Ordering::Relaxed) >= count.min(FREQUENT_READS);
-        if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
+        let is_large = count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]);
+        if is_large {
             self.publish(&writer);
         } else if !favours_reads && self.published.load().is_some() {
             self.published.store(None);
@@ -340,18 +361,25 @@ impl Core {
         let wanted_flush = writer.wants_flush();
         writer.unflushed += charged;
 
+        // The copy already counts the batch's size, so that `would_block` accounts for it.
+        if is_large {
+            self.writer_copy.store(Some(Arc::new(writer.copy())));
+        }
         if writer.generation != generation {
             in_base_flags.clear(); // stale: a drain or bulk load ran after the lookups
         }
         self.buffer_batch(&mut writer, &batch, in_base_flags);
 
         self.last_written.store(writer.number, Ordering::Release);
-        if favours_reads {
+        if favours_reads || is_large {
             self.publish(&writer);
         }
 
+        // Dropping the copy frees the replaced tree nodes, so release the lock first.
+        let copy = if is_large { self.writer_copy.swap(None) } else { None };
         let needs_drainer = writer.bytes >= self.limit || (!wanted_flush && writer.wants_flush());
         drop(writer);
+        drop(copy);
         if needs_drainer {
             self.shared.condvar.notify_all();
         }
@@ -559,7 +587,7 @@ impl Engine for WriteBuffer {
     }
 
     fn is_waiting_for_space(&self) -> bool {
-        self.core.writer().retry_at.is_some()
+        self.core.inspect(|writer| writer.retry_at.is_some())
     }
 
     fn stop_waiting(&self) {
@@ -601,11 +629,11 @@ impl Engine for WriteBuffer {
     }
 
     fn corrupt_ranges(&self) -> Vec<KeyRange> {
-        let writer = self.core.writer();
-        let mut corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf)).concat();
-        let deleted = writer.newest.deleted.clone();
-        let draining = writer.draining.as_ref().map(|frozen| frozen.layer.deleted.clone());
-        drop(writer);
+        let (mut corrupt, deleted, draining) = self.core.inspect(|writer| {
+            let corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf)).concat();
+            let draining = writer.draining.as_ref().map(|frozen| frozen.layer.deleted.clone());
+            (corrupt, writer.newest.deleted.clone(), draining)
+        });
 
         // The scrub and compactions also find damage in SSTs that are newer than the buffer's
         // snapshot. Only a poisoned engine has no snapshot, and every other call reports that.
@@ -634,13 +662,12 @@ impl Engine for WriteBuffer {
 
     fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
         let backing = self.core.engine.approximate_size(cf, range)?;
-        let (newest, drained) = {
-            let writer = self.core.writer();
+        let (newest, drained) = self.core.inspect(|writer| {
             (
                 writer.newest.changes[cf].clone(),
                 writer.draining.as_ref().map(|frozen| frozen.layer.changes[cf].clone()),
             )
-        };
+        });
         let bytes = |tree: &Tree<_>| {
             let (start, end) = tree.span(range);
             end - start
@@ -655,7 +682,7 @@ impl Engine for WriteBuffer {
 
     fn headroom(&self) -> u64 {
         // Count buffered data twice, because RocksDB writes it to its WAL and then to SSTs.
-        let buffered = self.core.writer().buffered_bytes();
+        let buffered = self.core.inspect(Writer::buffered_bytes);
         2 * buffered + self.core.engine.headroom()
     }
 
@@ -672,10 +699,7 @@ impl Engine for WriteBuffer {
     fn statistics(&self) -> Statistics {
         let core = &*self.core;
         let backing = core.engine.statistics();
-        let (buffered, stalls) = {
-            let writer = core.writer();
-            (writer.buffered_bytes(), writer.stalls)
-        };
+        let (buffered, stalls) = core.inspect(|writer| (writer.buffered_bytes(), writer.stalls));
         Statistics {
             stalls,
             batches: core.batches.load(Ordering::Relaxed),

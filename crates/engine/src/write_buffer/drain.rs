@@ -287,7 +287,7 @@ impl Core {
     /// memtables to SSTs. Running out of space during a flush would poison RocksDB.
     pub(super) fn has_space_to_flush(&self) -> bool {
         let (capacity, available) = self.env.fs.space(&self.dir);
-        let buffered = self.writer().buffered_bytes();
+        let buffered = self.inspect(Writer::buffered_bytes);
         let needed = 2 * buffered + self.engine.statistics().memory_bytes;
         let reserve = (limits::DISK_LAST_RESERVE_BYTES / 2).min(capacity / 8);
         capacity == 0 || available >= needed + reserve

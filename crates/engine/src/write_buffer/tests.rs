@@ -59,6 +59,35 @@ fn write_to_full_buffer_counts_as_stall() {
 }
 
 #[test]
+fn status_checks_do_not_wait_for_large_batch() {
+    let engine = buffered(&MemoryEngine::new(), 1 << 10);
+    let _drain_guard = engine.core.lock_keys();
+    let size = || engine.approximate_size(ColumnFamily::Default, &KeyRange::all()).unwrap();
+    let mut batch = WriteBatch::new();
+    for number in 0..=LARGE_BATCH_OPS {
+        batch.put(ColumnFamily::Default, number.to_string(), "value");
+    }
+
+    std::thread::scope(|scope| {
+        // The batch stops at its first key, with the writer lock held.
+        let _cache_guard = engine.core.rows.lock_all();
+        scope.spawn(|| engine.write(batch).unwrap());
+        let has_started = || engine.core.writer_copy.load().is_some();
+        eventually_blocking("the batch starts", has_started, |started| *started);
+
+        let checks = scope.spawn(|| {
+            assert!(engine.would_block(1), "the batch fills the buffer");
+            assert!(!engine.is_waiting_for_space());
+            assert_eq!(engine.corrupt_ranges(), []);
+            assert_eq!((size(), engine.headroom()), (0, 0));
+        });
+        eventually_blocking("the checks return", || checks.is_finished(), |done| *done);
+    });
+
+    assert!(size() > 0 && engine.headroom() > 0, "the status is stale after the batch");
+}
+
+#[test]
 fn oversized_batch_is_written_through() {
     let disk = MemoryEngine::new();
     let engine = buffered(&disk, 1 << 20);

@@ -23,9 +23,10 @@ impl Core {
     /// Implements [`Engine::would_block`](crate::Engine::would_block).
     pub(super) fn would_block(&self, bytes: usize) -> bool {
         // Assume that the current drain fails, because it can do so before the caller writes.
-        let writer = self.writer();
-        let after_failure = (2 * self.limit).saturating_sub(writer.undrained_bytes());
-        let remaining = self.remaining_bytes(&writer).min(after_failure);
+        let remaining = self.inspect(|writer| {
+            let after_failure = (2 * self.limit).saturating_sub(writer.undrained_bytes());
+            self.remaining_bytes(writer).min(after_failure)
+        });
 
         // A buffer that needs no drain must accept a write of any ordinary size.
         remaining <= self.limit / 4 + bytes.min(self.limit / 2) || self.is_oversized(bytes)
