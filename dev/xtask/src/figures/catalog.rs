@@ -149,8 +149,9 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
     ("neighbors", Tool::Gates, &[
         ("Peak memory of the store", "*peak store memory*=",
             Unit { divisor: 1024.0, ..size(" GiB") }),
-        ("Get p99 latency relative to an undisturbed client", "gets with*=", TAIL),
-        ("Put p99 latency relative to an undisturbed client", "puts with*=", TAIL),
+        // The p99 of an idle store varies severalfold between runs, and would dominate a ratio.
+        ("Get p99 latency", "gets with*;", Unit { suffix: " ms", ..TAIL }),
+        ("Put p99 latency", "puts with*;", Unit { suffix: " ms", ..TAIL }),
     ]),
     ("tls", Tool::Gates, &[
         ("TLS: gets", "TLS, gets*=", SPEEDUP),
