@@ -310,6 +310,8 @@ impl Core {
     /// Reads the writer's state without waiting for a large batch, which can hold the lock for over
     /// 100 ms. The Raft poller and the network threads check the engine's status periodically, and
     /// would otherwise stall the requests of all regions.
+    ///
+    /// A caller that arrives just before the batch publishes its copy can still wait.
     fn inspect<T>(&self, read: impl FnOnce(&Writer) -> T) -> T {
         match self.writer_copy.load_full() {
             Some(copy) => read(&copy),

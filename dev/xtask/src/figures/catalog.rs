@@ -71,7 +71,7 @@ const COST: Unit = size("×");
 /// The successful operations in a surge, relative to the capacity.
 const GOODPUT: Unit = unit("×", Tolerance::Minus(0.25));
 
-/// A ratio of tail latencies, each of which rests on a few requests.
+/// A tail latency, or a ratio of two. Each rests on a few requests.
 const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
 
 /// An outage, which the randomized election timeout dominates.
