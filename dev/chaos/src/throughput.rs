@@ -8,7 +8,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 use anyhow::{anyhow, ensure};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
-use testkit::cluster::{Addresses, Cluster, ClusterLaunch, NodeId};
+use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
 use tokio::time::sleep;
 
 use crate::{
@@ -83,7 +83,6 @@ pub async fn measure(
     let mut cluster = Cluster::new(ClusterLaunch {
         stores: STORES,
         settings,
-        addresses: Addresses::SharedHost,
         ..ClusterLaunch::new(&binary, &dir, &[])
     })?;
     match fault {

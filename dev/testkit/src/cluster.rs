@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 
 use crate::{
-    address::{unique_loopback_host, unused_address},
+    address::unused_address,
     command::{tinykv_command, unprivileged_command},
     process::{Process, log_tail},
 };
@@ -53,15 +53,12 @@ pub enum Version {
     Newer,
 }
 
-/// How a cluster's nodes are reached.
+/// How a cluster's nodes are reached. All of them are on 127.0.0.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Addresses {
-    /// Each node has its own loopback host, and so is its own failure domain. This needs Linux.
-    OwnHosts,
-    /// All nodes are on 127.0.0.1.
-    SharedHost,
-    /// All nodes are on 127.0.0.1, and advertise a second port. The caller serves those ports with
-    /// a [`crate::network::Network`].
+    /// Each node advertises the address that it listens on.
+    Direct,
+    /// Each node advertises a second port, on which the caller runs a proxy.
     Proxied,
 }
 
@@ -102,7 +99,7 @@ impl ClusterLaunch {
             stores: 1,
             has_spare: false,
             settings: settings.iter().map(ToString::to_string).collect(),
-            addresses: Addresses::OwnHosts,
+            addresses: Addresses::Direct,
             start_timeout: TIMEOUT,
             shutdown_timeout: TIMEOUT,
         }
@@ -136,13 +133,6 @@ pub struct Node {
     process: Option<Process>,
 }
 
-impl Node {
-    /// Returns the host that the process listens on.
-    pub fn host(&self) -> &str {
-        self.addr.split_once(':').expect("an address has a port").0
-    }
-}
-
 /// The nodes of a test cluster.
 #[derive(Debug)]
 pub struct Cluster {
@@ -168,15 +158,10 @@ impl Cluster {
             std::fs::create_dir_all(&node_dir)
                 .with_context(|| format!("cannot create {}", node_dir.display()))?;
 
-            let (addr, status_addr) = if launch.addresses == Addresses::OwnHosts {
-                let host = unique_loopback_host();
-                let port = if matches!(node_id, NodeId::Scheduler(_)) { 2379 } else { 20160 };
-                (format!("{host}:{port}"), format!("{host}:20180"))
-            } else {
-                (unused_address()?, unused_address()?)
-            };
+            let addr = unused_address()?.to_string();
+            let status_addr = unused_address()?.to_string();
             let is_proxied = launch.addresses == Addresses::Proxied;
-            let advertised = if is_proxied { unused_address()? } else { addr.clone() };
+            let advertised = if is_proxied { unused_address()?.to_string() } else { addr.clone() };
 
             nodes.push(Node {
                 node_id,

@@ -23,9 +23,13 @@ pub mod wire;
 
 use std::{
     io::{self, Write},
+    net::TcpListener,
     pin::{Pin, pin},
+    sync::atomic::{AtomicU32, Ordering},
     thread,
 };
+
+use rustix::io::Errno;
 
 /// A future that is compiled once, in this crate. Every test binary that awaits an `async fn` would
 /// compile its body again.
@@ -41,6 +45,33 @@ pub fn skip(reason: &str) {
     // single write keeps the output of other tests out of this line.
     let line = format!("\nSKIPPED {test}: {}\n", reason.replace('\n', " "));
     io::stderr().write_all(line.as_bytes()).unwrap();
+}
+
+/// Returns a new loopback network, as three octets and a dot. If the machine has only 127.0.0.1, as
+/// macOS does, announces that the test is skipped and returns `None`.
+pub fn loopback_network() -> Option<String> {
+    const NETWORKS_MAX: u32 = 64;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    assert!(number < NETWORKS_MAX, "this process has used all of its loopback networks");
+
+    // The process ID separates these networks from those of other test binaries.
+    let index = std::process::id() * NETWORKS_MAX + number;
+    let network = format!("127.{}.{}.", 1 + index / 256 % 254, index % 256);
+    can_listen_on(&format!("{network}1")).then_some(network)
+}
+
+/// Returns whether this machine has the address `host`. If not, announces that the test is skipped.
+pub fn can_listen_on(host: &str) -> bool {
+    match TcpListener::bind((host, 0)) {
+        Ok(_) => true,
+        Err(error) => {
+            let errno = Errno::from_io_error(&error);
+            assert!(matches!(errno, Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT)), "{error}");
+            skip(&format!("needs the loopback address {host}"));
+            false
+        }
+    }
 }
 
 /// Runs `future` on a new runtime. Spawned tasks run on another thread, so `future` may block.

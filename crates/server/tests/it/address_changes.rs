@@ -1,8 +1,10 @@
 //! Tests of schedulers and stores that restart at different addresses.
-//!
-//! Each test uses its own port, on loopback addresses that are unique to this process.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use client::{Client, scheduler::Scheduler};
 use eventually::eventually;
@@ -14,7 +16,7 @@ use types::ClusterId;
 
 use crate::{
     common::wait_for_voters,
-    members::{members, url, wait_for_agreement},
+    members::{address, members, url, wait_for_agreement},
 };
 
 pub(crate) const SCHEDULER: Roles = Roles { scheduler: true, store: false };
@@ -23,19 +25,22 @@ pub(crate) const STORE: Roles = Roles { scheduler: false, store: true };
 /// The data directories and addresses of one test.
 pub(crate) struct TestNetwork {
     root: TempDir,
-    port: u16,
+    /// The scheduler address and the store address of each simulated host.
+    hosts: RefCell<BTreeMap<u8, (String, String)>>,
 }
 
 impl TestNetwork {
-    pub(crate) fn new(port: u16) -> TestNetwork {
-        TestNetwork { root: tempfile::tempdir().unwrap(), port }
+    pub(crate) fn new() -> TestNetwork {
+        TestNetwork { root: tempfile::tempdir().unwrap(), hosts: RefCell::default() }
     }
 
-    /// Returns the scheduler address for host number `host`, which becomes the last byte of the IP
-    /// address.
+    fn host(&self, host: u8) -> (String, String) {
+        self.hosts.borrow_mut().entry(host).or_insert_with(|| (address(), address())).clone()
+    }
+
+    /// Returns the scheduler address of host number `host`.
     pub(crate) fn address(&self, host: u8) -> String {
-        let [.., high, low] = std::process::id().to_be_bytes();
-        format!("127.{}.{low}.{host}:{}", high | 128, self.port)
+        self.host(host).0
     }
 
     pub(crate) fn addresses(&self, hosts: &[u8]) -> Vec<String> {
@@ -46,9 +51,7 @@ impl TestNetwork {
     pub(crate) fn config(&self, node: usize, host: u8) -> Config {
         let mut config = Config::default();
         config.node.data_dir = self.root.path().join(node.to_string());
-        config.scheduler.addr = self.address(host);
-        let (host, _) = config.scheduler.addr.split_once(':').unwrap();
-        config.server.addr = format!("{host}:{}", self.port + 100);
+        (config.scheduler.addr, config.server.addr) = self.host(host);
         config.server.status_addr = String::new();
         config
     }
@@ -100,7 +103,7 @@ pub(crate) async fn stop(servers: Vec<Server>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_schedulers_can_change_address() {
-    let network = TestNetwork::new(2401);
+    let network = TestNetwork::new();
     let mut cluster = None;
     for hosts in [[1, 2, 3], [1, 2, 13], [21, 22, 13], [31, 32, 33]] {
         let servers = network.start_listed(&hosts, SCHEDULER).await;
@@ -112,7 +115,7 @@ async fn any_number_of_schedulers_can_change_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joined_members_rediscover_each_other_via_join_address() {
-    let network = TestNetwork::new(2402);
+    let network = TestNetwork::new();
     let mut cluster = None;
     for hosts in [[1, 2, 3], [11, 12, 13]] {
         let join = |node, config: &mut Config| {
@@ -128,7 +131,7 @@ async fn joined_members_rediscover_each_other_via_join_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_can_swap_addresses() {
-    let network = TestNetwork::new(2403);
+    let network = TestNetwork::new();
     let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
     wait_until_converged(&servers).await;
     let connect = async || Client::connect(network.addresses(&[1, 2, 3]), patient::options()).await;
@@ -154,7 +157,7 @@ async fn nodes_can_swap_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_other_cluster_at_old_addresses() {
-    let network = TestNetwork::new(2404);
+    let network = TestNetwork::new();
     let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
     let cluster = wait_until_converged(&servers).await;
     let old = patient::connect(network.addresses(&[1])).await;
@@ -163,7 +166,7 @@ async fn ignores_other_cluster_at_old_addresses() {
 
     // Start another cluster at the old addresses. The first members of the two clusters have the
     // same member ID.
-    let other_network = TestNetwork::new(2404);
+    let other_network = TestNetwork { hosts: network.hosts.clone(), ..TestNetwork::new() };
     let others = other_network.start_listed(&[1, 2, 3], SCHEDULER).await;
     let other = wait_until_converged(&others).await;
     let servers = network.start_listed(&[11, 12, 13], Roles::ALL).await;
@@ -184,7 +187,7 @@ async fn ignores_other_cluster_at_old_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_remaining_scheduler_can_change_address() {
-    let network = TestNetwork::new(2405);
+    let network = TestNetwork::new();
     stop(network.start(&[1], SCHEDULER, |_, _| {}).await).await;
     let first = network.start(&[11], SCHEDULER, |_, _| {}).await;
     let cluster = wait_until_converged(&first).await;
@@ -207,7 +210,7 @@ async fn last_remaining_scheduler_can_change_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolvable_name_does_not_block_startup() {
     // A name with an empty label fails to resolve without a DNS query being sent.
-    let network = TestNetwork::new(2406);
+    let network = TestNetwork::new();
     let unknown = "not..there:2379".to_owned();
     let list = [network.addresses(&[1, 2]), vec![unknown.clone()]].concat();
     let listed = |_, config: &mut Config| config.scheduler.initial_cluster = list.clone();

@@ -56,8 +56,8 @@ async fn client(network: &TestNetwork) -> Client {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_store_chooses_mode_and_restart_keeps_it() {
-    for (port, api) in [(2411, ApiMode::V1), (2412, ApiMode::V1Ttl), (2413, ApiMode::V2)] {
-        let network = TestNetwork::new(port);
+    for api in [ApiMode::V1, ApiMode::V1Ttl, ApiMode::V2] {
+        let network = TestNetwork::new();
         stop(schedulers(&network, &[None]).await).await;
         let scheduler = schedulers(&network, &[None]).await;
         let first = store(&network, 11, Some(api)).await.unwrap();
@@ -78,7 +78,7 @@ async fn first_store_chooses_mode_and_restart_keeps_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chosen_mode_reaches_all_schedulers_and_early_client() {
-    let network = TestNetwork::new(2414);
+    let network = TestNetwork::new();
     let members = schedulers(&network, &[None; 3]).await;
     let early = client(&network).await;
     let raw = early.raw();
@@ -109,10 +109,9 @@ async fn chosen_mode_reaches_all_schedulers_and_early_client() {
 async fn mode_configured_on_any_scheduler_takes_precedence() {
     let v1 = Some(ApiMode::V1);
     let v2 = Some(ApiMode::V2);
-    let cases: [(u16, &[_], _); 3] =
-        [(2415, &[v1], v1), (2416, &[None, None, v1], v1), (2417, &[None, v2, None], v2)];
-    let checks = cases.map(async |(port, modes, expected)| {
-        let network = TestNetwork::new(port);
+    let cases: [(&[_], _); 3] = [(&[v1], v1), (&[None, None, v1], v1), (&[None, v2, None], v2)];
+    let checks = cases.map(async |(modes, expected)| {
+        let network = TestNetwork::new();
         let _members = schedulers(&network, modes).await;
         let rejected = store(&network, 11, Some(ApiMode::V1Ttl)).await.unwrap_err();
         assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
@@ -123,7 +122,7 @@ async fn mode_configured_on_any_scheduler_takes_precedence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_two_conflicting_first_stores_joins() {
-    let network = TestNetwork::new(2418);
+    let network = TestNetwork::new();
     let _scheduler = schedulers(&network, &[None]).await;
     let started = tokio::join!(
         store(&network, 11, Some(ApiMode::V1)),

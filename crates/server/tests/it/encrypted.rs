@@ -9,7 +9,7 @@ use proto::pdpb::{self, pd_client::PdClient};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
-use testkit::{address::reserve_address, http::http, patient};
+use testkit::{address::unused_address, http::http, patient};
 use tls::authority::{self, CertificateSpec, Purpose};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -285,14 +285,10 @@ async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f
 /// gives all of `reasons`. An earlier attempt may have failed for another reason, such as a timeout.
 async fn waiting_store(mut config: Config, reasons: &[&str]) -> tokio::task::JoinHandle<Server> {
     let security = config.security.open().unwrap();
-    let (reservation, status) = reserve_address();
-    let status = status.to_string();
+    let status = unused_address().unwrap().to_string();
     config.server.status_addr.clone_from(&status);
     let start = Server::start(config, Roles { scheduler: false, store: true });
-    let store = tokio::spawn(async move {
-        let _reservation = reservation;
-        start.await.unwrap()
-    });
+    let store = tokio::spawn(async move { start.await.unwrap() });
 
     let readiness = async || {
         assert!(!store.is_finished(), "store should wait for the scheduler");
@@ -344,8 +340,8 @@ async fn store_waits_for_renewal_of_expired_scheduler_certificate() {
 
 #[tokio::test]
 async fn waiting_store_reports_its_latest_error() {
-    let (_reservation, endpoint) = reserve_address();
-    let (_status_reservation, status) = reserve_address();
+    let endpoint = unused_address().unwrap();
+    let status = unused_address().unwrap();
     let authority = TestCa::new();
     let mut config = config();
     authority.enable_tls(&mut config);

@@ -74,7 +74,7 @@ pub(crate) fn one_key(key: &'static str) -> WatchCreateRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn safe_point_key_works_on_followers_below_the_feature_level() {
-    let [leader, second, third] = start_three(19).await;
+    let [leader, second, third] = start_three().await;
     bootstrap(&leader).await;
     let follower = channel(&third).await;
     let rejected = put(&follower, "key", "1").await.unwrap_err();
@@ -98,7 +98,7 @@ async fn safe_point_key_works_on_followers_below_the_feature_level() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_with_a_retryable_error_when_the_leader_leaves() {
-    let servers = start_three(6).await;
+    let servers = start_three().await;
     let mut endings = Vec::new();
     for server in &servers {
         let channel = channel(server).await;
@@ -150,7 +150,7 @@ async fn watchers_outlive_the_requests_but_not_the_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_member_reports_its_own_status_even_without_a_leader() {
-    let servers = start_three(25).await;
+    let servers = start_three().await;
     for server in &servers {
         let channel = channel(server).await;
         // An election may happen between the two calls.

@@ -1,8 +1,5 @@
 //! Tests of a scheduler with several members: forming the group, and how each member handles
 //! requests. Member failures are tested in `members_of_pd.rs`.
-//!
-//! Each member has its own loopback address, because a port released on 127.0.0.1 can be taken by
-//! another process immediately.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -10,7 +7,7 @@ use client::scheduler::Scheduler;
 use eventually::eventually;
 use proto::{internal::SyncSettingsRequest, pdpb};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
-use testkit::http::http;
+use testkit::{address::unused_address, http::http};
 use tonic::Code;
 
 use crate::{
@@ -70,23 +67,21 @@ pub(crate) fn url(server: &Server) -> String {
     format!("http://{}", server.ready().scheduler.unwrap())
 }
 
-/// Returns a loopback address that no other test on this machine uses.
-pub(crate) fn address(test: u8, host: u8) -> String {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    format!("127.{}.{low}.{}:2379", high | 128, 10 * test + host)
+/// Returns an address that no other test takes, even after its server has stopped.
+pub(crate) fn address() -> String {
+    unused_address().unwrap().to_string()
 }
 
 /// Starts three members, and returns them with the leader first.
-pub(crate) async fn start_three(test: u8) -> [Server; 3] {
-    let addr = |host| address(test, host);
-    let first = start(&addr(1), |_| {}).await.unwrap();
-    let join = |config: &mut Config| config.scheduler.join = vec![addr(1)];
-    let second = start(&addr(2), join).await.unwrap();
-    let third = start(&addr(3), join).await.unwrap();
+pub(crate) async fn start_three() -> [Server; 3] {
+    let first = start(&address(), |_| {}).await.unwrap();
+    let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
+    let second = start(&address(), join).await.unwrap();
+    let third = start(&address(), join).await.unwrap();
     let known = wait_for_agreement(&[&first, &second, &third]).await;
     assert_eq!(known.members.len(), 3);
     // Wait until all members are voters, because a learner cannot replace the leader.
-    let client = Scheduler::new([addr(1)], Duration::from_secs(60)).unwrap();
+    let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
     wait_for_voters(&client).await;
     let mut members = [first, second, third];
     // On a slow machine, leadership may have moved to another member.
@@ -98,9 +93,10 @@ pub(crate) async fn start_three(test: u8) -> [Server; 3] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_outvote_and_name_a_wrong_clock() {
-    let join = |config: &mut Config| config.scheduler.join = vec![address(0, 8)];
-    let first = start(&address(0, 8), |_| {}).await.unwrap();
-    let servers = [first, start(&address(0, 9), join).await.unwrap()];
+    let first = start(&address(), |_| {}).await.unwrap();
+    let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
+    let second = start(&address(), join).await.unwrap();
+    let servers = [first, second];
     drop(bootstrap(&servers[0]).await);
     let client = Scheduler::new([url(&servers[0])], Duration::from_secs(60)).unwrap();
 
@@ -118,7 +114,7 @@ async fn members_outvote_and_name_a_wrong_clock() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_report_leader_and_followers_reject_requests() {
-    let [first, second, third] = start_three(2).await;
+    let [first, second, third] = start_three().await;
     let known = members(&first).await;
     let ids: BTreeSet<u64> = known.members.iter().map(|member| member.member_id).collect();
     let names: BTreeSet<&String> = known.members.iter().map(|member| &member.name).collect();
@@ -138,7 +134,7 @@ async fn all_members_report_leader_and_followers_reject_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_forward_requests_to_leader() {
-    let [first, second, third] = start_three(4).await;
+    let [first, second, third] = start_three().await;
     drop(bootstrap(&first).await);
     let alloc = |host: String| {
         let body = pdpb::AllocIdRequest { header: header(&second), count: 1 };
@@ -163,9 +159,9 @@ async fn followers_forward_requests_to_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_learner_is_notified() {
-    let [first, second, third] = start_three(5).await;
-    let join = |config: &mut Config| config.scheduler.join = vec![address(5, 1)];
-    let fourth = start(&address(5, 4), join).await.unwrap();
+    let [first, second, third] = start_three().await;
+    let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
+    let fourth = start(&address(), join).await.unwrap();
     wait_for_agreement(&[&first, &second, &third, &fourth]).await;
     let path = format!("/pd/api/v1/members/name/{}", name_of(&second, &fourth).await);
     assert_eq!(http(second.ready().scheduler, "DELETE", &path, "").await.0, 200);
@@ -176,7 +172,7 @@ async fn removed_learner_is_notified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn initial_members_form_one_cluster_and_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let addresses: Vec<String> = (1..=3).map(|host| address(3, host)).collect();
+    let addresses: Vec<String> = (1..=3).map(|_| address()).collect();
     let start_member = |addr: &String, data: &Path| {
         let addr = addr.clone();
         let data = data.to_owned();

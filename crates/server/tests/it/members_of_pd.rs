@@ -96,7 +96,7 @@ async fn alloc_id(server: &Server) -> Result<u64, Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_client_leader_change() {
-    let servers = start_three(7).await;
+    let servers = start_three().await;
     let urls = BTreeSet::from_iter(servers.iter().map(url));
     let client = client(&servers).await;
     let before = client.timestamp().await.unwrap();
@@ -110,7 +110,7 @@ async fn test_client_leader_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_leader_transfer_and_move_cluster() {
-    let mut servers = start_three(8).await;
+    let mut servers = start_three().await;
     let client = client(&servers).await;
 
     let (stop, stopped) = watch::channel(false);
@@ -130,9 +130,9 @@ async fn test_leader_transfer_and_move_cluster() {
     }
 
     let mut newer = Vec::new();
-    for host in 4..=6 {
-        let join = |config: &mut Config| config.scheduler.join = vec![address(8, 1)];
-        newer.push(start(&address(8, host), join).await.unwrap());
+    for _ in 0..3 {
+        let join = |config: &mut Config| config.scheduler.join = vec![url(&servers[0])];
+        newer.push(start(&address(), join).await.unwrap());
     }
 
     let older = BTreeSet::from_iter(servers.iter().map(url));
@@ -153,7 +153,7 @@ async fn test_leader_transfer_and_move_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_tso_follower_proxy() {
-    let servers = &start_three(9).await;
+    let servers = &start_three().await;
     let leader = &url(&servers[0]);
     let workers = (0..8).map(|worker| async move {
         let mut latest = TimeStamp::default();
@@ -177,7 +177,7 @@ async fn test_tso_follower_proxy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_tso_by_follower_forwarding1() {
-    let servers = start_three(10).await;
+    let servers = start_three().await;
     let direct = fetch_ts(&servers[0], None).await.unwrap();
     let forwarded = fetch_ts(&servers[1], Some(&url(&servers[0]))).await.unwrap();
     assert!(direct < forwarded);
@@ -186,7 +186,7 @@ async fn test_get_tso_by_follower_forwarding1() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_tso_by_follower_forwarding2() {
-    let mut servers = start_three(11).await;
+    let mut servers = start_three().await;
     let old = url(&servers[0]);
     let before = fetch_ts(&servers[1], Some(&old)).await.unwrap();
     resign(&mut servers).await;
@@ -197,7 +197,7 @@ async fn test_get_tso_by_follower_forwarding2() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_region_by_follower_forwarding() {
-    let servers = start_three(12).await;
+    let servers = start_three().await;
     drop(bootstrap(&servers[0]).await);
     let header = header(&servers[1]);
     let get = pdpb::GetRegionRequest { header, region_key: "a".into(), need_buckets: false };
@@ -208,7 +208,7 @@ async fn test_get_region_by_follower_forwarding() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_region_from_follower() {
-    let servers = start_three(13).await;
+    let servers = start_three().await;
     drop(bootstrap(&servers[0]).await);
     let mut pd = pd(&servers[1]).await;
     let get = || {
@@ -234,7 +234,7 @@ async fn test_get_region_from_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_retry_on_leader_change() {
-    let mut servers = start_three(14).await;
+    let mut servers = start_three().await;
     let (stop, stopped) = watch::channel(false);
     let follower = servers[1].ready().scheduler;
     let poller = tokio::spawn(async move {
@@ -258,14 +258,14 @@ async fn test_retry_on_leader_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_request_follower() {
-    let servers = start_three(15).await;
+    let servers = start_three().await;
     let rejected = fetch_ts(&servers[1], None).await.unwrap_err();
     assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_reject_unknown_forwarded_host() {
-    let servers = start_three(16).await;
+    let servers = start_three().await;
     let non_member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let host = format!("http://{}", non_member.local_addr().unwrap());
     let all = pdpb::GetAllStoresRequest { header: header(&servers[0]), ..Default::default() };
@@ -280,7 +280,7 @@ async fn test_reject_unknown_forwarded_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_monotonic_id() {
-    let mut servers = start_three(17).await;
+    let mut servers = start_three().await;
     let mut latest = 0;
     for _ in 0..3 {
         for _ in 0..10 {
@@ -294,7 +294,7 @@ async fn test_monotonic_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_gc_state_rejects_old_leader_after_transfer() {
-    let mut servers = start_three(18).await;
+    let mut servers = start_three().await;
     drop(bootstrap(&servers[0]).await);
     let old = pd(&servers[0]).await;
     let request = pdpb::GetGcStateRequest { header: header(&servers[0]), ..Default::default() };
@@ -306,13 +306,13 @@ async fn test_get_gc_state_rejects_old_leader_after_transfer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_deleted_pd_joins_previous_cluster() {
-    let [first, second, third] = start_three(20).await;
+    let [first, second, third] = start_three().await;
     let path = format!("/pd/api/v1/members/name/{}", name_of(&first, &third).await);
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     drop(third);
 
     let dir = tempfile::tempdir().unwrap();
-    let fourth_address = address(20, 4);
+    let fourth_address = address();
     let start_fourth = || {
         start(&fourth_address, |config: &mut Config| {
             config.scheduler.join = vec![url(&first)];
@@ -340,7 +340,7 @@ async fn test_deleted_pd_joins_previous_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_failed_pd_joins_previous_cluster() {
-    let [first, second, third] = start_three(21).await;
+    let [first, second, third] = start_three().await;
     let third_address = url(&third).replace("http://", "");
     third.shutdown(SHUTDOWN_TIMEOUT).await;
     // The member restarts without its data. PD rejects it until the old member has been removed
@@ -352,7 +352,7 @@ async fn test_failed_pd_joins_previous_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_member_delete() {
-    let [first, second, third] = start_three(22).await;
+    let [first, second, third] = start_three().await;
     let second_path = format!("name/{}", name_of(&first, &second).await);
     let delete = async |member: &str| {
         let path = format!("/pd/api/v1/members/{member}");
@@ -375,7 +375,7 @@ async fn test_member_delete() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_redirect() {
-    let servers = start_three(23).await;
+    let servers = start_three().await;
     drop(bootstrap(&servers[0]).await);
     let path = "/pd/api/v1/config/replicate";
     let expected = http(servers[0].ready().scheduler, "GET", path, "").await;
@@ -396,7 +396,7 @@ async fn test_redirect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_not_leader() {
-    let servers = start_three(24).await;
+    let servers = start_three().await;
     drop(bootstrap(&servers[0]).await);
     let rejected = alloc_id(&servers[1]).await.unwrap_err();
     assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::Path, time::Duration};
 use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
-use testkit::http::http;
+use testkit::{address::unused_address, http::http};
 use tokio::{net::TcpSocket, time::timeout};
 use types::Code;
 
@@ -94,10 +94,8 @@ async fn new_disk_replaces_the_only_store_after_its_decommission() {
     let dir = tempfile::tempdir().unwrap();
     let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
 
-    // Avoid 127.0.0.1, where another process can take a released port immediately.
-    let free = "127.77.0.3:0".parse().unwrap();
-    let first = store(&scheduler, &dir.path().join("first"), at(free)).await.unwrap();
-    let addr = first.ready().store().unwrap();
+    let addr = unused_address().unwrap();
+    let first = store(&scheduler, &dir.path().join("first"), at(addr)).await.unwrap();
     stop(first).await;
 
     let rejected = store(&scheduler, &dir.path().join("second"), at(addr)).await.unwrap_err();
@@ -194,7 +192,7 @@ async fn stores_reregister_with_restored_scheduler() {
     let fast_heartbeats = |config: &mut Config| {
         config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(10);
     };
-    let running = on("127.77.0.2:0".to_owned(), &newer).await;
+    let running = on(unused_address().unwrap().to_string(), &newer).await;
     let addr = running.ready().scheduler.unwrap().to_string();
     let first = store(&running, &dir.path().join("first"), fast_heartbeats).await.unwrap();
     copy(&newer, &older);

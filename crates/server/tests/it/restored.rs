@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 use eventually::eventually;
 use proto::pdpb;
 use server::{Config, Roles, Server, config::EngineKind};
-use testkit::wire;
+use testkit::{address::unused_address, wire};
 
 use crate::common::{context, header, pd, tikv};
 
@@ -53,7 +53,7 @@ async fn splits_after_restore_do_not_reuse_ids() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let backup = dir.path().join("yesterday");
-    let first = scheduler(&data, "127.77.0.1:0").await;
+    let first = scheduler(&data, &unused_address().unwrap().to_string()).await;
     let addr = first.ready().scheduler.unwrap().to_string();
     let mut config = Config::default();
     config.server.addr = "127.0.0.1:0".to_owned();

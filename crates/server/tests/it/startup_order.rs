@@ -7,7 +7,7 @@ use eventually::eventually;
 use server::{Config, Roles, Server, config::EngineKind};
 use storage::RaftHandle;
 use testkit::{
-    address::reserve_address,
+    address::unused_address,
     http::{http, send_http},
 };
 use tokio::{
@@ -34,8 +34,8 @@ fn in_memory(endpoint: &str) -> Config {
 
 #[tokio::test]
 async fn store_waits_for_scheduler_and_reports_not_ready() {
-    let (_reservation, endpoint) = reserve_address();
-    let (_status_reservation, status) = reserve_address();
+    let endpoint = unused_address().unwrap();
+    let status = unused_address().unwrap();
     let mut config = in_memory(&endpoint.to_string());
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));

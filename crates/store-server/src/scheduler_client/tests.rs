@@ -64,11 +64,10 @@ impl TestScheduler {
     }
 }
 
-/// Returns the configuration of an in-memory scheduler. The scheduler listens on its own loopback
-/// address. On 127.0.0.1, another test could take the port while this scheduler restarts.
+/// Returns the configuration of an in-memory scheduler, which can restart on its address.
 fn config() -> Config {
     let mut config = Config::default();
-    config.scheduler.addr = "127.77.0.1:0".to_owned();
+    config.scheduler.addr = testkit::address::unused_address().unwrap().to_string();
     config.storage.engine = EngineKind::Memory;
     config
 }

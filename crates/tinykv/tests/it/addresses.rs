@@ -4,10 +4,7 @@
 use std::{path::Path, thread};
 
 use serde_json::Value;
-use testkit::{
-    address::unique_loopback_host,
-    command::{Running, output},
-};
+use testkit::command::{Running, output};
 
 use crate::processes::TINYKV;
 
@@ -83,6 +80,10 @@ fn cluster_preserves_host_names() {
 
 #[test]
 fn course_binaries_accept_ipv6() {
+    if !testkit::can_listen_on("::1") {
+        return;
+    }
+
     let root = tempfile::tempdir().unwrap();
     let (_scheduler, ready) = start(SCHEDULER, root.path(), "pd", "-client-urls http://[::1]:0");
     let endpoint = ready["scheduler"].as_str().unwrap();
@@ -96,7 +97,8 @@ fn course_binaries_accept_ipv6() {
 fn tls_cluster_restarts_on_new_addresses() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
-    let hosts: Vec<String> = (0..6).map(|_| unique_loopback_host()).collect();
+    let Some(network) = testkit::loopback_network() else { return };
+    let hosts: Vec<String> = (1..=6).map(|host| format!("{network}{host}")).collect();
     let tls = certificates(root, &hosts);
     let roles = format!("--config security.roles-path={}/tls/roles.toml", root.display());
 

@@ -7,7 +7,7 @@ use client::shell::http;
 use eventually::eventually;
 use serde_json::Value;
 use testkit::{
-    address::reserve_address,
+    address::unused_address,
     command::{Running, command, output},
 };
 use tinykv::{Cluster, Node};
@@ -67,8 +67,7 @@ async fn commands_skip_a_starting_member() {
     let cluster = start_cluster(1).await;
 
     // The other two initial members never start, so this member keeps waiting for them.
-    let reserved = [reserve_address(), reserve_address(), reserve_address()];
-    let members = reserved.each_ref().map(|(_, address)| address.to_string());
+    let members = [(); 3].map(|()| unused_address().unwrap().to_string());
     let dir = tempfile::tempdir().unwrap();
     let mut start = command(TINYKV, dir.path());
     start.args(["start", "--roles", "scheduler", "--scheduler-addr", &members[0]]);

@@ -223,10 +223,10 @@ const NODES: usize = 3;
 /// Starts a scheduler member that also runs a store, without waiting for it.
 fn start_node(cluster: &mut Cluster, node_id: NodeId, tls_flags: &[&str]) {
     let node = cluster.node(node_id);
+    // A scheduler has no status server, so its second port is free for the store.
+    let store_addr = &node.status_addr;
     let flags = format!(
-        "--addr {}:20160 --status-addr {} --scheduler-addr {} --initial-cluster {}",
-        node.host(),
-        node.status_addr,
+        "--addr {store_addr} --status-addr 127.0.0.1:0 --scheduler-addr {} --initial-cluster {}",
         node.addr,
         cluster.endpoints()
     );
@@ -258,7 +258,7 @@ async fn rolling_migration_to_tls_fails_no_request() {
     let endpoints = cluster.endpoints();
 
     let mut issue = vec!["cert", "issue", "--dir", "tls", "--name", "node", "--role", "peer"];
-    issue.extend(cluster.nodes().iter().flat_map(|node| ["--host", node.host()]));
+    issue.extend(["--host", "127.0.0.1"]);
     for args in [&["cert", "ca", "--dir", "tls"][..], &issue] {
         assert_eq!(output(TINYKV, dir, args).0, 0);
     }

@@ -8,7 +8,7 @@ use std::{
 
 use proto::{kvrpcpb::RawPutRequest, tinykvpb::tiny_kv_client::TinyKvClient};
 use testkit::{
-    address::unique_loopback_host,
+    address::unused_address,
     command::{Running, command, output},
     wire,
 };
@@ -71,15 +71,28 @@ fn standalone_course_server_needs_no_other_process() {
     assert_eq!(code, 0, "{stderr}");
 }
 
+/// The addresses that replace the defaults of the course binaries.
+struct Host {
+    scheduler: String,
+    store: String,
+}
+
+impl Host {
+    fn new() -> Host {
+        let address = || unused_address().unwrap().to_string();
+        Host { scheduler: address(), store: address() }
+    }
+}
+
 /// Starts a course binary without arguments on `host`, and waits for `line` in its log.
-fn start_bare(binary: &str, dir: &Path, host: &str, line: &str) -> Running {
+fn start_bare(binary: &str, dir: &Path, host: &Host, line: &str) -> Running {
     start_on(command(binary, dir), host, line)
 }
 
-fn start_on(mut command: std::process::Command, host: &str, line: &str) -> Running {
-    command.env("TINYKV_SERVER__ADDR", format!("{host}:20160"));
-    command.env("TINYKV_SCHEDULER__ADDR", format!("{host}:2379"));
-    command.env("TINYKV_SCHEDULER__ENDPOINTS", format!("{host}:2379"));
+fn start_on(mut command: std::process::Command, host: &Host, line: &str) -> Running {
+    command.env("TINYKV_SERVER__ADDR", &host.store);
+    command.env("TINYKV_SCHEDULER__ADDR", &host.scheduler);
+    command.env("TINYKV_SCHEDULER__ENDPOINTS", &host.scheduler);
 
     let mut process = Running(command.spawn().unwrap());
     process.wait_for(line);
@@ -89,15 +102,14 @@ fn start_on(mut command: std::process::Command, host: &str, line: &str) -> Runni
 #[tokio::test(flavor = "multi_thread")]
 async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     let dir = tempfile::tempdir().unwrap();
-    let host = unique_loopback_host();
+    let host = Host::new();
     let start = |line| start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
-    let options = ["-e", &format!("{host}:2379")];
+    let options = ["-e", &host.scheduler];
     let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &options].concat());
 
     let server = start("first client");
-    assert!(run(&["get", "a"]).2.contains("start tinyscheduler-server"));
     let put = async |key: &'static str| {
-        let mut client = TinyKvClient::new(wire::dial_lazy(&format!("{host}:20160")));
+        let mut client = TinyKvClient::new(wire::dial_lazy(&host.store));
         let request = RawPutRequest { key: key.into(), value: "1".into(), ..Default::default() };
         assert_eq!(client.raw_put(request).await.unwrap().into_inner(), Default::default());
     };
@@ -117,14 +129,30 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
 #[test]
 fn bare_course_server_joins_a_later_scheduler_in_the_same_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let host = unique_loopback_host();
+    let host = Host::new();
 
     for line in ["first client", "waiting for the scheduler"] {
         let mut store = start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
-        TcpStream::connect(format!("{host}:20160")).unwrap();
+        TcpStream::connect(&host.store).unwrap();
 
         let scheduler = env!("CARGO_BIN_EXE_tinyscheduler-server");
         let _scheduler = start_bare(scheduler, dir.path(), &host, ": ready ");
         store.wait_for(": ready ");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+fn client_notices_a_bare_course_server_on_the_default_port() {
+    let Some(network) = testkit::loopback_network() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let host = Host { scheduler: format!("{network}1:2379"), store: format!("{network}1:20160") };
+    let _server =
+        start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, "first client");
+
+    // The first attempt must not count as the server's first client.
+    for _ in 0..2 {
+        let (_, _, stderr) = output(TINYKV, dir.path(), &["get", "a", "-e", &host.scheduler]);
+        assert!(stderr.contains("start tinyscheduler-server"), "{stderr}");
     }
 }

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use testkit::{
-    address::reserve_address,
+    address::unused_address,
     command::{Running, command, output},
     patient,
 };
@@ -14,7 +14,7 @@ use crate::processes::TINYKV;
 #[tokio::test]
 async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let (_reserved, address) = reserve_address();
+    let address = unused_address().unwrap();
     let start = |line: &str| Running::start(TINYKV, dir.path(), &Vec::from_iter(line.split(' '))).0;
     let run = |code: i32, line: &str| {
         let (actual, out, err) = output(TINYKV, dir.path(), &Vec::from_iter(line.split(' ')));
@@ -23,7 +23,7 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     };
     let scheduler_in =
         |data| start(&format!("start --roles scheduler --data {data} --scheduler-addr {address}"));
-    let (_store_reserved, store_address) = reserve_address();
+    let store_address = unused_address().unwrap();
     let node = format!("start --data store --addr {store_address} --status-addr 127.0.0.1:0");
     let store_line = format!("{node} --roles store --config storage.api=v2 -e {address}");
 

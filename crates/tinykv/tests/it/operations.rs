@@ -145,7 +145,7 @@ fn every_command_is_in_a_tested_section() {
 
 fn follow(start: Start, procedures: &[(&str, Procedure)]) {
     let manual = page::read();
-    let mut site = Site::new(start);
+    let Some(mut site) = Site::new(start) else { return };
     for (title, procedure) in procedures {
         procedure(find(&manual, title), &mut site);
     }

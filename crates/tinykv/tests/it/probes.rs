@@ -5,7 +5,7 @@ use std::path::Path;
 
 use eventually::eventually;
 use testkit::{
-    address::reserve_address,
+    address::unused_address,
     command::{Running, command, output},
 };
 use tinykv::{Cluster, Node};
@@ -89,8 +89,7 @@ async fn store_is_ready_only_with_a_quorum_and_after_catching_up() {
 
 #[tokio::test]
 async fn node_that_waits_for_other_schedulers_is_live_and_names_them() {
-    let reserved = [(); 3].map(|()| reserve_address());
-    let [own, missing, status] = &reserved.each_ref().map(|(_, address)| address.to_string());
+    let [own, missing, status] = &[(); 3].map(|()| unused_address().unwrap().to_string());
     let line = format!(
         "start --memory --addr 127.0.0.1:0 --status-addr {status} --scheduler-addr {own} \
          --initial-cluster {own},{missing}"

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use testkit::cluster::{Addresses, Cluster, ClusterLaunch, NodeId};
+use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
 use types::Region;
 
 use super::{Options, TIMEOUT, model};
@@ -56,7 +56,6 @@ impl Site {
             schedulers,
             stores: topology.stores,
             has_spare: true,
-            addresses: Addresses::SharedHost,
             ..ClusterLaunch::new(&options.binary, &options.dir.join(name), &SETTINGS)
         };
         launch.settings.push(format!("replication.max-replicas={}", topology.stores));

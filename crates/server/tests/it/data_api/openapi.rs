@@ -60,7 +60,7 @@ async fn relay(listener: TcpListener, target: String, is_frozen: watch::Receiver
 async fn every_documented_status_occurs() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_addr = listener.local_addr().unwrap();
-    let store_addr = members::address(0, 1);
+    let store_addr = members::address();
     let (freeze, is_frozen) = watch::channel(false);
     tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
     let (server, api) = start(ApiMode::V2, |config| {

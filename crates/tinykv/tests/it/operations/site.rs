@@ -8,7 +8,6 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     process::Command,
-    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
@@ -66,15 +65,9 @@ pub(super) struct CommandOutput {
 }
 
 impl Site {
-    pub(super) fn new(start: Start) -> Site {
-        const SITES_MAX: u32 = 64;
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        assert!(number < SITES_MAX, "this process has used all of its loopback networks");
-
-        // Keep the second octet below 128. Other tests use 128 and above.
-        let index = std::process::id() * SITES_MAX + number;
-        let net = format!("127.{}.{}.", 1 + index / 256 % 127, index % 256);
+    /// Returns `None` if the test is skipped, because the machine cannot simulate several hosts.
+    pub(super) fn new(start: Start) -> Option<Site> {
+        let net = testkit::loopback_network()?;
         let root = tempfile::tempdir().unwrap();
         let mut site = Site { net, running: BTreeMap::new(), disk: None, root };
 
@@ -89,7 +82,7 @@ impl Site {
             Start::ThreeTxnStores => site.start_cluster(3, "--txn"),
             Start::ThreeRawStores => site.start_cluster(3, "--raw"),
         }
-        site
+        Some(site)
     }
 
     fn start_cluster(&mut self, stores: usize, key_mode_flag: &str) {

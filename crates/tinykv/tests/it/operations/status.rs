@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use eventually::eventually_blocking;
 use testkit::{
-    address::unique_loopback_host,
+    address::unused_address,
     block_on,
     command::{Running, output},
     patient,
@@ -34,7 +34,7 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 
-    let site = Site::new(Start::Keyspaces);
+    let site = Site::new(Start::Keyspaces).unwrap();
     site.ok(section.command("tinykv keyspaces create"));
     let round = site.ok(section.command("tinykv gc --keyspace"));
     assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");
@@ -53,9 +53,7 @@ fn status_reports_down_store_and_suggests_recovery() {
          schedule.max-store-down-time=50ms",
     );
     let endpoint = ready["scheduler"].as_str().unwrap();
-    // Use a dedicated loopback address, so that no other test takes the port while the store is
-    // down.
-    let address = format!("{}:20160", unique_loopback_host());
+    let address = unused_address().unwrap().to_string();
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
     let status = || output(TINYKV, dirs[0].path(), &["status", "-e", endpoint]).1;
