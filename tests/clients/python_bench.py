@@ -6,16 +6,17 @@ Each worker increments two keys of its own per transaction, in its client's defa
 
 import argparse
 import asyncio
-import json
 import statistics
-import subprocess
+import tempfile
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, Callable, List
 
 import tikv_client
 import tikv_client.asynchronous
+from cluster import Cluster
 
 import tinykv
 
@@ -91,16 +92,11 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3)
     args = parser.parse_args()
 
-    command = [args.tinykv, "dev", "--memory", "-o", "json"]
-    for option in ("--scheduler-addr", "--store-addr", "--status-addr"):
-        command += [option, "127.0.0.1:0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
-        try:
-            assert server.stdout
-            endpoint = json.loads(server.stdout.readline())["scheduler"]
-            asyncio.run(compare(endpoint, args.rounds, args.seconds))
-        finally:
-            server.terminate()
+    settings = ["storage.engine=memory", "replication.max-replicas=1"]
+    with tempfile.TemporaryDirectory() as scratch:
+        cluster = Cluster(args.tinykv, Path(scratch, "data"), 1, settings)
+        with cluster:
+            asyncio.run(compare(cluster.endpoints, args.rounds, args.seconds))
 
 
 if __name__ == "__main__":

@@ -183,6 +183,7 @@ impl Options {
             has_spare: matches!(self.mode, Mode::SchedulerFaults { .. }),
             settings: settings.chain(self.settings.clone()).collect(),
             addresses: Addresses::Proxied,
+            is_detached: false,
             start_timeout: START_TIMEOUT,
             shutdown_timeout: SHUTDOWN_TIMEOUT,
         }

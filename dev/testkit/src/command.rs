@@ -6,6 +6,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+pub use launcher::process::{tinykv_command, unprivileged_command};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::patient;
@@ -92,27 +93,6 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-/// Builds a command that does not inherit the caller's `TINYKV_*` environment variables.
-pub fn tinykv_command(binary: &Path) -> Command {
-    let mut command = Command::new(binary);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("TINYKV_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-/// Like [`tinykv_command`], but drops from root to an ordinary user, who cannot allocate the disk
-/// blocks that are reserved for root. The process still bypasses file permissions, because the
-/// binary and the test's directories may be private to root.
-pub fn unprivileged_command(binary: &Path) -> Command {
-    let mut command = tinykv_command(Path::new("setpriv"));
-    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
-    command.args(["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]).arg(binary);
-    command
 }
 
 /// Like [`tinykv_command`], but runs in `dir`, with piped output and the default log level.

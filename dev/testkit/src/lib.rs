@@ -11,14 +11,11 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
-pub mod address;
 pub mod bank;
-pub mod cluster;
 pub mod command;
 pub mod http;
 pub mod network;
 pub mod patient;
-pub mod process;
 pub mod wire;
 
 use std::{
@@ -29,6 +26,7 @@ use std::{
     thread,
 };
 
+pub use launcher::{address, cluster, process};
 use rustix::io::Errno;
 
 /// A future that is compiled once, in this crate. Every test binary that awaits an `async fn` would

@@ -188,8 +188,7 @@ struct Suite<'a> {
 
 impl Suite<'_> {
     fn on_one_store(&self) -> anyhow::Result<u64> {
-        let data = self.cache.join("one-store");
-        self.run(&Cluster::start(self.binary, &data, &["storage.api=v2"])?, "", 0)
+        self.run(&Cluster::start(self.binary, &["storage.api=v2"])?, "", 0)
     }
 
     /// Runs the test suite against a cluster with many regions. As in the client's own CI, the
@@ -199,8 +198,7 @@ impl Suite<'_> {
     /// tests, because the client returns wrong results for a reverse raw scan that crosses a region
     /// boundary. That is a client bug, and it occurs with any server.
     fn on_many_regions(&self) -> anyhow::Result<u64> {
-        let data = self.cache.join("many-regions");
-        let mut cluster = Cluster::start(self.binary, &data, &MANY_REGIONS)?;
+        let mut cluster = Cluster::start(self.binary, &MANY_REGIONS)?;
         let transactions = self.run(&cluster, "txn_", REGIONS_MIN)?;
         cluster.restart(self.binary, &MANY_REGIONS[..2])?;
         Ok(transactions + self.run(&cluster, "raw_", REGIONS_MIN)?)
@@ -225,14 +223,13 @@ impl Suite<'_> {
     /// regions.
     fn run(&self, cluster: &Cluster, filter: &str, regions_min: u64) -> anyhow::Result<u64> {
         let mut command = self.command(SURREALDB_TARGET, RUN_TIMEOUT);
-        command.env("PD_ADDRS", &cluster.scheduler);
+        command.env("PD_ADDRS", cluster.scheduler());
         if regions_min > 0 {
             command.env("MULTI_REGION", "1");
         }
         // Every test wipes the cluster, so the tests must run serially.
         command.args(["--", "--test-threads=1", "--nocapture", filter]);
-        let output =
-            stream(&mut command).inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+        let output = stream(&mut command).inspect_err(|_| cluster.print_log())?;
         let fewest = fewest_regions(&output).context("no test printed its region count")?;
         ensure!(
             regions_min <= fewest,
@@ -382,12 +379,11 @@ fn python(root: &Path, binary: &Path, cache: &Path) -> anyhow::Result<u64> {
     let mut checks = 0;
     for (script, package, settings) in SCRIPTS {
         let python = venv(cache, package)?;
-        let cluster = Cluster::start(binary, &cache.join("data"), settings)?;
+        let cluster = Cluster::start(binary, settings)?;
         let mut command = with_timeout(RUN_TIMEOUT, &python);
         command.env("PYTHONDONTWRITEBYTECODE", "1");
-        command.arg(root.join("tests/clients").join(script)).arg(&cluster.scheduler);
-        let output =
-            stream(&mut command).inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+        command.arg(root.join("tests/clients").join(script)).arg(cluster.scheduler());
+        let output = stream(&mut command).inspect_err(|_| cluster.print_log())?;
         let passed = checks_passed(&output)
             .with_context(|| format!("{script} did not report the number of passed checks"))?;
         ensure!(passed > 0, "{script} ran no checks");

@@ -74,11 +74,10 @@ impl Example<'_> {
 
     /// Runs the example with `command`, and checks that its standard output matches the output
     /// shown in the documentation.
-    fn check(&self, mut command: Command, binary: &Path, data: &Path) -> anyhow::Result<()> {
+    fn check(&self, mut command: Command, binary: &Path) -> anyhow::Result<()> {
         let output = if self.command.contains(DEFAULT_ENDPOINT) {
-            let cluster = Cluster::start(binary, data, &self.settings()?)?;
-            stream(command.arg(&cluster.scheduler))
-                .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?
+            let cluster = Cluster::start(binary, &self.settings()?)?;
+            stream(command.arg(cluster.scheduler())).inspect_err(|_| cluster.print_log())?
         } else {
             stream(&mut command)?
         };
@@ -105,7 +104,7 @@ pub(crate) fn run(
     fs::create_dir_all(&scratch)?;
     for example in &examples {
         prepare(example, &scratch)
-            .and_then(|command| example.check(command, binary, &scratch.join("cluster")))
+            .and_then(|command| example.check(command, binary))
             .with_context(|| {
                 format!("example at {path}:{}", example.preamble.lines().count() + 1)
             })?;
@@ -190,7 +189,7 @@ three
         let check = |output| {
             let mut command = with_timeout(TIMEOUT, "echo");
             command.arg(output);
-            parse(PAGE)[1].check(command, Path::new(""), Path::new(""))
+            parse(PAGE)[1].check(command, Path::new(""))
         };
         check("three").unwrap();
         let error = check("four").unwrap_err().to_string();

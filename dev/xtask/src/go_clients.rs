@@ -41,23 +41,22 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
 fn pipelined(root: &Path, binary: &Path) -> anyhow::Result<()> {
     let program = build(root, "pipelined")?;
-    let cluster = Cluster::start(binary, &cache("clients")?.join("pipelined"), &["node.stores=3"])?;
-    stream(with_timeout(PIPELINED_TIMEOUT, program).arg(&cluster.scheduler))
-        .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+    let cluster = Cluster::start(binary, &["node.stores=3"])?;
+    stream(with_timeout(PIPELINED_TIMEOUT, program).arg(cluster.scheduler()))
+        .inspect_err(|_| cluster.print_log())?;
     Ok(())
 }
 
 fn copy_through_proxy(root: &Path, binary: &Path) -> anyhow::Result<()> {
     let program = build(root, "tikvproxy")?;
-    let dir = cache("clients")?;
     for (api, keys) in
         [("v1", "raw"), ("v1", "txn"), ("v1ttl", "raw"), ("v2", "raw"), ("v2", "txn")]
     {
         let setting = format!("storage.api={api}");
-        let source = Cluster::start(binary, &dir.join("copy-source"), &[&setting])?;
-        let target = Cluster::start(binary, &dir.join("copy-target"), &[&setting])?;
+        let source = Cluster::start(binary, &[&setting])?;
+        let target = Cluster::start(binary, &[&setting])?;
         let mut command = with_timeout(PROXY_TIMEOUT, &program);
-        stream(command.arg(binary).args([api, keys, &source.scheduler, &target.scheduler]))?;
+        stream(command.arg(binary).args([api, keys, &source.scheduler(), &target.scheduler()]))?;
     }
     Ok(())
 }

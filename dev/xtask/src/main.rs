@@ -7,8 +7,8 @@
 //! - `figures` runs the benchmarks, and generates the manual's tables from the results.
 //! - `package` builds the release packages.
 //!
-//! This crate does not link the other workspace crates. It runs them through cargo and their
-//! binaries, as a user would.
+//! This crate links only `launcher`. It runs the product through cargo and the binaries, as a user
+//! would.
 #![forbid(unsafe_code)]
 
 mod bank;

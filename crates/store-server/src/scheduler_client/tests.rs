@@ -67,7 +67,7 @@ impl TestScheduler {
 /// Returns the configuration of an in-memory scheduler, which can restart on its address.
 fn config() -> Config {
     let mut config = Config::default();
-    config.scheduler.addr = testkit::address::unused_address().unwrap().to_string();
+    config.scheduler.addr = launcher::address::unused_address().unwrap().to_string();
     config.storage.engine = EngineKind::Memory;
     config
 }

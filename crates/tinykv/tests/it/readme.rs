@@ -10,7 +10,7 @@
 
 use std::fs;
 
-use testkit::{command::shell, patient, process::Launch};
+use testkit::{cluster::Cluster, command::shell};
 
 /// A command from a transcript, with its expected output.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,20 +72,12 @@ async fn getting_started_transcripts_match_actual_output() {
 async fn check_transcripts(page: &str) {
     let dir = tempfile::tempdir().unwrap();
     let binary = env!("CARGO_BIN_EXE_tinykv");
-    let launch = Launch {
-        binary: binary.into(),
-        data: dir.path().join("data"),
-        scratch: dir.path().to_owned(),
-        engine: None,
-        settings: Vec::new(),
-    };
-    let mut process = launch.spawn().unwrap();
-    let (ready, _) = process.ready(patient::TIMEOUT).await.unwrap();
+    let cluster = Cluster::dev(binary.as_ref(), dir.path(), &[]).await.unwrap();
 
     let exchanges = transcripts(&fs::read_to_string(format!("../../{page}")).unwrap());
     assert!(exchanges.len() > 3, "{page} should contain more than three commands");
     for exchange in exchanges {
-        let output = shell(binary, dir.path(), &ready.scheduler)
+        let output = shell(binary, dir.path(), &cluster.endpoints())
             .args(["-c", &format!("{{ {}; }} 2>&1", exchange.command)])
             .output()
             .unwrap();

@@ -103,22 +103,21 @@ fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     let binary =
         compile(root, &[&format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc"])?;
 
-    let cluster = dir.join("cluster");
-    run_workloads(&binary, &cluster, &[])?;
-    run_workloads(&binary, &cluster, &tls_settings(&binary, &dir.join("tls"))?)?;
+    run_workloads(&binary, &[])?;
+    run_workloads(&binary, &tls_settings(&binary, &dir.join("tls"))?)?;
     capture(with_timeout(TIMEOUT, profdata).args(["merge", "--output"]).arg(&profile).arg(counts))?;
     Ok(profile)
 }
 
 /// Runs every workload on a new cluster of three stores. `security` holds the TLS settings for the
 /// cluster and its clients, and is empty for plaintext.
-fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Result<()> {
+fn run_workloads(binary: &Path, security: &[String]) -> anyhow::Result<()> {
     let mut settings = vec!["storage.api=v2", "node.stores=3", "memory.limit=2GiB"];
     settings.extend(security.iter().map(String::as_str));
-    let cluster = Cluster::start(binary, dir, &settings)?;
+    let cluster = Cluster::start(binary, &settings)?;
     for workload in WORKLOADS {
         let mut command = with_timeout(TIMEOUT, binary);
-        command.args(["-e", &cluster.scheduler, "bench"]).args(workload.split(' '));
+        command.args(["-e", &cluster.scheduler(), "bench"]).args(workload.split(' '));
         command.args(security.iter().flat_map(|setting| ["--config", setting]));
         stream(command.args(["--keep", "--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
     }

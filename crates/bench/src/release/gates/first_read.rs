@@ -45,7 +45,7 @@ pub(super) async fn after_kill(
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let dataset = target.dataset();
 
-    cluster.kill_stores();
+    cluster.kill_stores()?;
     let restarted = clock::now();
     cluster.start_stores()?;
 

@@ -1,13 +1,14 @@
 //! A cluster of real scheduler and store processes. Each node keeps its directory, log and ports
 //! across restarts.
 //!
-//! A node's advertised address can belong to a proxy in [`crate::network`], which forwards traffic
-//! to the node. See [`Addresses`].
+//! A node's advertised address can belong to a proxy, which forwards traffic to the node. See
+//! [`Addresses`].
 //!
 //! Dropping the cluster kills all of its processes.
 
 use std::{
     fmt,
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -16,8 +17,7 @@ use anyhow::{Context, bail, ensure};
 
 use crate::{
     address::unused_address,
-    command::{tinykv_command, unprivileged_command},
-    process::{Process, log_tail},
+    process::{Process, log_tail, tinykv_command, unprivileged_command},
 };
 
 /// The default time for a node to start or stop, which allows for a heavily loaded machine.
@@ -82,6 +82,8 @@ pub struct ClusterLaunch {
     pub settings: Vec<String>,
     /// How the nodes are reached.
     pub addresses: Addresses,
+    /// Whether each node gets its own process group, so that only the caller receives a Ctrl-C.
+    pub is_detached: bool,
     /// How long a node may take to start.
     pub start_timeout: Duration,
     /// How long a node may take to exit after SIGTERM.
@@ -100,6 +102,7 @@ impl ClusterLaunch {
             has_spare: false,
             settings: settings.iter().map(ToString::to_string).collect(),
             addresses: Addresses::Direct,
+            is_detached: false,
             start_timeout: TIMEOUT,
             shutdown_timeout: TIMEOUT,
         }
@@ -133,7 +136,7 @@ pub struct Node {
     process: Option<Process>,
 }
 
-/// The nodes of a test cluster.
+/// The nodes of a cluster.
 #[derive(Debug)]
 pub struct Cluster {
     launch: ClusterLaunch,
@@ -179,6 +182,19 @@ impl Cluster {
             });
         }
         Ok(Cluster { launch, nodes })
+    }
+
+    /// Starts a single `tinykv dev` process, and waits until it is ready. Its stores use ephemeral
+    /// ports, so `settings` may ask for several of them.
+    pub async fn dev(binary: &Path, dir: &Path, settings: &[&str]) -> anyhow::Result<Cluster> {
+        let launch = ClusterLaunch { schedulers: 0, ..ClusterLaunch::new(binary, dir, settings) };
+        let mut cluster = Cluster::new(launch)?;
+
+        let node = cluster.node_mut(NodeId::Store(1));
+        node.addr = "127.0.0.1:0".to_owned();
+        node.status_addr = "127.0.0.1:0".to_owned();
+        cluster.start_and_wait(&[NodeId::Store(1)]).await?;
+        Ok(cluster)
     }
 
     /// Returns all nodes, including a spare store. Scheduler members come first.
@@ -261,6 +277,9 @@ impl Cluster {
         } else {
             tinykv_command(binary)
         };
+        if self.launch.is_detached {
+            command.process_group(0);
+        }
         command.envs(node.environment.clone());
         command.arg(if self.is_one_store() { "dev" } else { "start" });
         command.arg("--data").arg(&node.data).arg("--ready-file").arg(&node.ready_file).args(flags);
@@ -351,7 +370,7 @@ impl Cluster {
         let mut longest = Duration::ZERO;
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {
-                let (_, took) = process
+                let took = process
                     .ready(self.launch.start_timeout)
                     .await
                     .with_context(|| format!("{} failed to start", node.node_id))?;
