@@ -295,6 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     async fn cut_link_stalls_data_until_healed() {
         let (addr, links, _tasks) = echo().await;
         let mut stream = TcpStream::connect(addr).await.unwrap();

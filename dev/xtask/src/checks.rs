@@ -103,8 +103,13 @@ fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Execute
 
     let skips: BTreeMap<_, _> =
         output.lines().filter_map(|line| line.split_once("SKIPPED ")?.1.split_once(": ")).collect();
-    let skips: Vec<_> = skips.iter().map(|(test, reason)| format!("{test}: {reason}")).collect();
+    let mut skips: Vec<_> =
+        skips.iter().map(|(test, reason)| format!("{test}: {reason}")).collect();
     let passed = tests_passed(&output)?.saturating_sub(skips.len() as u64);
+
+    // The runner itself reports a test that needs another operating system.
+    let ignored = output.lines().filter(|line| line.contains(" ... ignored, "));
+    skips.extend(ignored.map(str::to_owned));
     Ok(Executed::new(passed, description).with_skips(&skips))
 }
 

@@ -268,6 +268,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs GNU tar")]
     fn tarball_unpacks_at_root_without_replacing_directories() {
         let dir = tempfile::tempdir().unwrap();
         let tarball = dir.path().join("files.tar.gz");

@@ -284,6 +284,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn own_process_is_readable_but_never_a_server() {
         let own_usage = usage(&[std::process::id()]).unwrap();
         assert!(own_usage.resident_bytes > 100_000);

@@ -196,6 +196,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     async fn sleeping_process_uses_little_cpu() {
         // Measure a child that waits for input, because other tests keep this process busy.
         let mut command = std::process::Command::new("cat");

@@ -601,8 +601,8 @@ fn missing_manifest_is_corruption() {
     }
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn open_ssts_stay_within_their_limit() {
     let mut fixture = Fixture::new(&Options { open_files: 32, ..options() });
     for table in 0..100 {

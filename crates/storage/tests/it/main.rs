@@ -24,3 +24,11 @@ mod project1;
 mod scans;
 mod support;
 mod txn_snapshots;
+
+/// Announces that the fsync failure tests of this crate and of `engine` are not compiled.
+#[cfg(not(target_os = "linux"))]
+#[test]
+#[ignore = "needs Linux to intercept fsync, as do the tests of this name in `engine`"]
+fn failing_disk() {
+    panic!("this system cannot intercept fsync");
+}

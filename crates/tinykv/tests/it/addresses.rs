@@ -1,5 +1,5 @@
 //! Tests IPv6 literals, host names and address changes in the flags and output of real processes.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{path::Path, thread};
 

@@ -1,5 +1,5 @@
 //! Tests prefix-restricted roles on nodes that adopt the API mode from their cluster.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use client::{CertificateFiles, Client, Security};
 use testkit::{block_on, patient};

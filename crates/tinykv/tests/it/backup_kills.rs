@@ -2,7 +2,7 @@
 //! command or to a store at random times.
 //!
 //! Set `BACKUP_KILLS=100` to run more kills than the default of 10.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 mod point_in_time;
 

@@ -1,6 +1,6 @@
 //! Encryption at rest in embedded clusters and in `Db`. The tests write marked keys and values, and
 //! search all files for the marker. `operations/encryption.rs` does the same with real processes.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{
     collections::BTreeMap,

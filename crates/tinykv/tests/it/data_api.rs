@@ -1,5 +1,5 @@
 //! Uses the JSON API of `tinykv dev` with curl, as the example and the manual do.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::path::Path;
 

@@ -352,7 +352,7 @@ async fn directory_of_a_scheduler_group_is_rejected() -> Result<()> {
     Ok(())
 }
 
-#[cfg(all(feature = "cli", target_os = "linux"))]
+#[cfg(feature = "cli")]
 mod kill {
     use std::{
         io::{BufRead, BufReader},

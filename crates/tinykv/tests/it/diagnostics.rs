@@ -1,5 +1,5 @@
 //! Tests the debug bundle, the slow-request log and the metrics of the Grafana dashboard.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 

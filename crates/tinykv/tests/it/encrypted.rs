@@ -1,6 +1,6 @@
 //! Tests TLS through the command line: the setup commands in docs/operating/security.md, the errors
 //! for incomplete TLS settings, and the rolling migration from plaintext to TLS.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Tests fault injection into an embedded cluster, as clients see it on the wire.
 
-#[cfg(all(feature = "cli", target_os = "linux"))]
+#[cfg(feature = "cli")]
 mod commands;
 
 use std::{io::ErrorKind, time::Duration};
@@ -356,7 +356,7 @@ async fn split_at_a_raw_key_rules_out_transactional_keys() {
     );
 }
 
-#[cfg(all(feature = "cli", target_os = "linux"))]
+#[cfg(feature = "cli")]
 #[tokio::test]
 async fn faults_apply_to_a_cluster_with_tls_and_roles() {
     use testkit::command::output;
@@ -459,8 +459,8 @@ async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
     cluster.shutdown().await.unwrap();
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux to share a bound port")]
 async fn restart_waits_for_a_port_that_is_briefly_in_use() {
     let cluster = Cluster::builder().stores(0).start().await.unwrap();
     let faults = cluster.patient_faults();

@@ -1,5 +1,5 @@
 //! Tests an unprivileged node on real file systems that have no free block. Needs root.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 

@@ -1,6 +1,6 @@
 //! Tests `tinykv gc`, and the advice that `tinykv status` and `tinykv doctor` give about garbage
 //! collection.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::time::Duration;
 

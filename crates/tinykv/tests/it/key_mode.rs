@@ -244,7 +244,6 @@ fn missed_read_names_the_api_that_has_the_key() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn first_mistakes_get_a_command_that_works() {
     use testkit::command::Running;
 

@@ -1,5 +1,5 @@
 //! Checks that live settings reach every node, survive failures and take effect.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{fs, path::Path, time::Duration};
 

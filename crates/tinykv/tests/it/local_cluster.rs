@@ -1,5 +1,5 @@
 //! Tests that a cluster in a single process is complete and independent of other clusters.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{
     net::{TcpListener, TcpStream},

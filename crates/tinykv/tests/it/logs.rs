@@ -1,5 +1,5 @@
 //! Checks that the log of a real process records what happens to its regions.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{fs, path::Path};
 

@@ -1,5 +1,5 @@
 //! Tests how real processes report a lost scheduler, and what a rebuild recovers.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use serde_json::json;
 use testkit::{

@@ -1,6 +1,6 @@
 //! Takes a backup and runs an unsafe recovery while the regions of real processes merge, under a
 //! bank transfer workload. Also merges regions just before the scheduler fails.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{path::Path, sync::Arc, time::Duration};
 

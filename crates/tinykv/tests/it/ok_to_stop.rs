@@ -1,5 +1,5 @@
 //! Tests `tinykv ok-to-stop`. No test allows a yes after a fault, however recent the fault is.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{path::Path, time::Duration};
 

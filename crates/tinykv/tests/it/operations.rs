@@ -3,7 +3,7 @@
 //!
 //! Two checks ensure this, although any test can run alone. Each test must run all commands of its
 //! own sections, and each command of the manual must appear in a section that has a test.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 mod encryption;
 mod machines;

@@ -1,5 +1,5 @@
 //! Tests the liveness and readiness probes through `tinykv probe`.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Tests the binaries as real processes: output streams, the ready file, signals and exit codes.
 //!
 //! Every process listens on ephemeral ports, and keeps its data in its own directory or in memory.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use proto::{
     pdpb::{self, pd_client::PdClient},
     tikvpb::{batch_commands_request::request::Cmd, tikv_client::TikvClient},
 };
-use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
+use rustix::process::Signal;
 use testkit::{
     block_on,
     command::{Running, command, output},
@@ -60,14 +60,15 @@ fn dev_reports_addresses_and_exits_0_on_signal() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs prlimit")]
 fn leaked_connections_and_a_lack_of_descriptors_do_not_stop_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let args: Vec<&str> = ["dev"].into_iter().chain(EPHEMERAL_PORTS).collect();
     let (mut process, ready) = Running::start(TINYKV, dir.path(), &args);
-    let pid = Pid::from_child(&process.0);
-    let limit_files = |files| {
-        let limit = Rlimit { current: Some(files), maximum: Some(256) };
-        prlimit(Some(pid), Resource::Nofile, limit).unwrap();
+    let pid = format!("--pid={}", process.0.id());
+    let limit_files = |files: u32| {
+        let args = [&pid, &format!("--nofile={files}:256")[..]];
+        assert_eq!(output("prlimit", dir.path(), &args).0, 0);
     };
     let addrs = ["schedulers", "stores", "status"].map(|list| ready[list][0].as_str().unwrap());
     let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", addrs[0]]].concat());
@@ -301,6 +302,7 @@ fn course_binaries_form_a_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn port_in_use_error_names_owner() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

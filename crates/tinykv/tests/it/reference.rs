@@ -1,6 +1,6 @@
 //! Generates the reference pages for commands, settings, errors and metrics, and checks that the
 //! committed pages are current. Run these tests with `UPDATE_DOCS=1` to rewrite the pages.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

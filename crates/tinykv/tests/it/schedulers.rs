@@ -3,7 +3,7 @@
 //!
 //! Each member has its own loopback address. On 127.0.0.1, another test could take a member's port
 //! while the member is down.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{path::Path, time::Duration};
 

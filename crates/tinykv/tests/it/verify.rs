@@ -1,5 +1,5 @@
 //! Tests `tinykv verify` against embedded clusters.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 use std::{cell::Cell, path::Path, time::Duration};
 

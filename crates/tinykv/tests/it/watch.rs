@@ -1,5 +1,5 @@
 //! Tests `Client::watch` against an embedded cluster. `watch/cli.rs` tests the command.
-#![cfg(all(feature = "cli", target_os = "linux"))]
+#![cfg(feature = "cli")]
 
 mod cli;
 mod gaps;

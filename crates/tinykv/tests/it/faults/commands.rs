@@ -64,6 +64,7 @@ impl Controlled {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn crashed_nodes_leave_no_threads_and_no_open_files() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().canonicalize().unwrap().join("data");
