@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use cli::Output;
 // Replaces `malloc`, in which a simulation would spend a sixth of its time.
-use mimalloc as _;
+use allocator as _;
 use sim::{
     convergence::Clusters,
     etcd::Etcd,
