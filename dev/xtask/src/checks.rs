@@ -1,12 +1,12 @@
 //! CI steps that wrap a cargo command: formatting, lints, tests and documentation.
 
-use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{bail, ensure};
 
 use crate::{
     programs::{self, BUILD_TIMEOUT, Engine},
-    run::{Executed, cargo, check, stream, stream_all, tests_passed, with_timeout},
+    run::{Command, Executed, cargo, stream, stream_all, tests_passed, with_timeout},
     tidy,
 };
 
@@ -84,7 +84,9 @@ pub(crate) fn test(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);
     if times > 1 {
-        command.envs(ITERATIONS.map(|(name, default)| (name, (default * times).to_string())));
+        for (name, default) in ITERATIONS {
+            command.env(name, (default * times).to_string());
+        }
         command.env("TXN_TROUBLE", "all");
     }
     let suffix = if times > 1 {
@@ -99,7 +101,7 @@ pub(crate) fn test(root: &Path, times: u64) -> anyhow::Result<Executed> {
 /// and the test runner takes it for a pass. The runner's own output may precede that text.
 fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Executed> {
     let (output, status) = stream_all(command)?;
-    check("cargo test", status)?;
+    ensure!(status.success(), "cargo test: {status}");
 
     let skips: BTreeMap<_, _> =
         output.lines().filter_map(|line| line.split_once("SKIPPED ")?.1.split_once(": ")).collect();
@@ -173,7 +175,9 @@ mod tests {
     fn skipped_tests_do_not_count_as_passed() {
         let script = r"printf 'test a::b ... '; printf 'SKIPPED %s: no root\n' a::b c c >&2
                        echo 'test result: ok. 5 passed; 0 failed'; exit $0";
-        let run = |status| run_tests(Command::new("sh").args(["-c", script, status]), "tests");
+        let run = |status| {
+            run_tests(with_timeout(BUILD_TIMEOUT, "sh").args(["-c", script, status]), "tests")
+        };
         assert_eq!(run("0").unwrap().to_string(), "3 tests (SKIPPED: a::b: no root; c: no root)");
         assert!(run("1").is_err());
     }

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow};
 use clap::Args;
 
 use crate::{
-    programs::{self, Harness},
+    programs::Harness,
     run::{now, seed},
     suites::{self, Budget, Outcome, SUITES, Suite, Summary, TEST, Trigger},
 };
@@ -124,16 +124,6 @@ impl Run<'_> {
                     remaining.as_secs() / 60
                 );
                 self.summary.push(Outcome::omitted(suite.name, reason));
-                continue;
-            }
-
-            // Omit the suite only if the RocksDB build timed out. If the build failed, run the suite
-            // anyway, so that the suite reports the build error.
-            if suite.needs_rocksdb()
-                && matches!(programs::compile_rocksdb(self.root, spare), Ok(false))
-            {
-                let reason = "the RocksDB build did not finish in time; the next run resumes it";
-                self.summary.push(Outcome::omitted(suite.name, reason.to_owned()));
                 continue;
             }
 

@@ -35,7 +35,9 @@ use crate::{
     cluster::Cluster,
     examples,
     programs::{self, BUILD_TIMEOUT, Engine},
-    run::{Executed, cache, capture, cargo, in_parallel, stream, tests_passed, with_timeout},
+    run::{
+        Command, Executed, cache, capture, cargo, in_parallel, stream, tests_passed, with_timeout,
+    },
 };
 
 const SURREALDB: (&str, &str) = ("surrealdb-tikv-client", "0.5.0");
@@ -206,7 +208,7 @@ impl Suite<'_> {
 
     /// Returns the `cargo test` command that builds and runs the test target `target` of
     /// surrealdb-tikv-client.
-    fn command(&self, target: &str, limit: Duration) -> std::process::Command {
+    fn command(&self, target: &str, limit: Duration) -> Command {
         let mut command = cargo(&self.source, limit);
         command.args(["test", "--locked", "--features", "integration-tests"]);
         command.args(["--test", target]);

@@ -10,7 +10,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use anyhow::{Context, ensure};
 
 use crate::{
     cluster::Cluster,
-    run::{cache, stream},
+    run::{Command, cache, stream},
 };
 
 /// The timeout for one example, which may include compiling it.

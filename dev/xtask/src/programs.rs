@@ -7,14 +7,13 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use anyhow::Context;
 
 use crate::{
-    run::{TimedOut, cache, capture, cargo, stream, with_timeout},
+    run::{Command, cache, capture, cargo, stream, with_timeout},
     tidy::dependencies,
 };
 
@@ -106,7 +105,7 @@ pub(crate) fn build_python_module(root: &Path) -> anyhow::Result<PathBuf> {
 
 /// Adds the native module to a cargo command. The stable ABI needs no interpreter at build time.
 pub(crate) fn with_python_module(cargo: &mut Command) -> &mut Command {
-    cargo.envs([("PYO3_NO_PYTHON", "1"), ("PYO3_BUILD_EXTENSION_MODULE", "1")]);
+    cargo.env("PYO3_NO_PYTHON", "1").env("PYO3_BUILD_EXTENSION_MODULE", "1");
     cargo.args(["-p", "python", "--features", "python/extension"])
 }
 
@@ -168,16 +167,4 @@ pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> 
     };
     stream(&mut command)?;
     Ok(target_dir(root)?.join(dir))
-}
-
-/// Builds RocksDB. Returns false if the build was killed because it did not finish within `limit`.
-/// If a compiler cache is in use, the next attempt reuses the files that were already compiled.
-pub(crate) fn compile_rocksdb(root: &Path, limit: Duration) -> anyhow::Result<bool> {
-    let mut command = cargo(root, limit);
-    command.args(["build", "--release", "-p", "engine", "--features", "rocksdb"]);
-    match stream(&mut command) {
-        Ok(_) => Ok(true),
-        Err(error) if error.is::<TimedOut>() => Ok(false),
-        Err(error) => Err(error),
-    }
 }

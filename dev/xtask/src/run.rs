@@ -3,17 +3,21 @@
 //!
 //! This module also defines [`Executed`], the result of a test step.
 
+mod command;
+
 use std::{
     cell::Cell,
     fmt, fs,
     io::{self, BufRead, BufReader, PipeReader},
     path::{Path, PathBuf},
-    process::{Command, ExitStatus, Stdio},
+    process::{Child, ExitStatus, Stdio},
     thread,
     time::Duration,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+
+pub(crate) use self::command::{Command, with_timeout};
 
 /// The result of a suite: a count and a description, such as "500 seeds".
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,14 +86,6 @@ pub(crate) fn cache(name: &str) -> anyhow::Result<PathBuf> {
     Ok(dir)
 }
 
-/// Creates a command that is killed, along with its children, if it runs longer than `limit`.
-pub(crate) fn with_timeout(limit: Duration, program: impl AsRef<Path>) -> Command {
-    let mut command = Command::new("timeout");
-    command.arg("--kill-after=10").arg(limit.as_secs().to_string()).arg(program.as_ref());
-    command.stdin(Stdio::null());
-    command
-}
-
 /// Creates a `cargo` command that runs in the directory `root`.
 pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     let mut command =
@@ -140,71 +136,46 @@ pub(crate) fn in_parallel<T: Sync>(
 /// Runs a command and prints its output as it arrives. Returns the command's standard output.
 pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     let (reader, writer) = io::pipe()?;
-    let (text, status) = relay(command.stdout(writer), reader)?;
-    check(&describe(command), status)?;
+    let (text, status) = relay(command, reader, writer.into(), Stdio::inherit())?;
+    ensure!(status.success(), "{command}: {status}");
     Ok(text)
 }
 
 /// Like [`stream`], but includes standard error, and leaves the exit status to the caller.
 pub(crate) fn stream_all(command: &mut Command) -> anyhow::Result<(String, ExitStatus)> {
     let (reader, writer) = io::pipe()?;
-    relay(command.stdout(writer.try_clone()?).stderr(writer), reader)
+    relay(command, reader, writer.try_clone()?.into(), writer.into())
 }
 
 /// Runs a command that writes to the pipe `output`, and prints each line.
-fn relay(command: &mut Command, output: PipeReader) -> anyhow::Result<(String, ExitStatus)> {
-    let name = describe(command);
+fn relay(
+    command: &mut Command,
+    output: PipeReader,
+    stdout: Stdio,
+    stderr: Stdio,
+) -> anyhow::Result<(String, ExitStatus)> {
     let job = JOB.get().map(|job| format!("[{job}] ")).unwrap_or_default();
-    println!("{job}$ {name}");
-    let mut child = command.spawn().with_context(|| format!("cannot run: {name}"))?;
-    // Close this process's write ends, or the pipe would never reach its end.
-    command.stdout(Stdio::inherit()).stderr(Stdio::inherit());
+    println!("{job}$ {command}");
 
-    let mut text = String::new();
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line?;
-        let line = String::from_utf8_lossy(&line);
-        println!("{job}{line}");
-        text.push_str(&line);
-        text.push('\n');
-    }
-    Ok((text, child.wait()?))
+    command.run(stdout, stderr, |mut child| {
+        let mut text = String::new();
+        for line in BufReader::new(output).split(b'\n') {
+            let line = line?;
+            let line = String::from_utf8_lossy(&line);
+            println!("{job}{line}");
+            text.push_str(&line);
+            text.push('\n');
+        }
+        Ok((text, child.wait()?))
+    })
 }
 
 /// Runs a command without printing its output, and returns its stdout.
 pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
-    let name = describe(command);
-    let output = command.output().with_context(|| format!("cannot run: {name}"))?;
-    check(&name, output.status)
-        .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
+    let output = command.run(Stdio::piped(), Stdio::piped(), Child::wait_with_output)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command}: {}: {}", output.status, stderr.trim());
     Ok(String::from_utf8(output.stdout)?)
-}
-
-/// The error returned when a command is killed for exceeding its timeout.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}: timed out")]
-pub(crate) struct TimedOut(String);
-
-/// Returns an error unless the command `name` succeeded.
-pub(crate) fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
-    match status.code() {
-        Some(0) => Ok(()),
-        // `timeout` exits with 124 on a timeout, or with 137 if it had to send SIGKILL.
-        Some(124 | 137) => Err(TimedOut(name.to_owned()).into()),
-        _ => bail!("{name}: {status}"),
-    }
-}
-
-fn describe(command: &Command) -> String {
-    let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
-    // If the command is wrapped in `timeout`, show only the wrapped command. The first two
-    // arguments (`--kill-after` and the duration) belong to `timeout`.
-    let program = command.get_program().to_string_lossy();
-    if program == "timeout" {
-        words[2..].join(" ")
-    } else {
-        format!("{program} {}", words.join(" "))
-    }
 }
 
 /// Returns the total number of passed tests in the output of `cargo test`.
@@ -254,9 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn command_is_killed_after_timeout() {
-        let error = capture(with_timeout(Duration::from_secs(1), "sleep").arg("60")).unwrap_err();
-        assert!(error.is::<TimedOut>(), "{error:#}");
+    fn command_and_its_children_are_killed_after_timeout() {
+        // The output stays open until the child of the shell has exited too.
+        let script = ["-c", "sleep 3600 & wait"];
+        let error = capture(with_timeout(Duration::from_secs(1), "sh").args(script)).unwrap_err();
+        assert!(error.to_string().ends_with("timed out after 1s"), "{error:#}");
         assert_eq!(capture(with_timeout(Duration::from_secs(10), "echo").arg("a")).unwrap(), "a\n");
     }
 }

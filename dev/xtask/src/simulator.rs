@@ -1,14 +1,14 @@
 //! Test steps that run the deterministic simulator. A step either runs a range of seeds to look for
 //! bugs, or enables mutants (deliberate bugs) to check that the simulator catches them.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{path::Path, time::Duration};
 
 use anyhow::{bail, ensure};
 use serde::Deserialize;
 
 use crate::{
     programs::{self, BUILD_TIMEOUT, Harness},
-    run::{Executed, seed, stream, with_timeout},
+    run::{Command, Executed, seed, stream, with_timeout},
     suites::Budget,
 };
 

@@ -104,11 +104,6 @@ impl Suite {
         Suite { needs, ..self }
     }
 
-    /// Returns true if the suite needs RocksDB, whose first build is slow.
-    pub(crate) fn needs_rocksdb(&self) -> bool {
-        self.name.ends_with("rocksdb")
-    }
-
     /// Returns true if the suite runs consecutive simulator seeds.
     pub(crate) fn is_simulation(&self) -> bool {
         self.name.starts_with("sim")

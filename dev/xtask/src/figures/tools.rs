@@ -3,7 +3,6 @@
 use std::{
     env, fs,
     path::{self, Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
@@ -17,7 +16,7 @@ use super::{
 use crate::{
     clients::{copy_dir, interpreter, venv},
     programs::{self, BUILD_TIMEOUT, Engine, Harness, PYTHON_MODULE},
-    run::{cache, stream, with_timeout},
+    run::{Command, cache, stream, with_timeout},
     tidb,
 };
 

@@ -1,7 +1,7 @@
 //! Tests the container image's settings, the Compose file and the Helm chart. The scripts in
 //! `tests/package/containers` run them in Linux namespaces, so they need no container engine.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{path::Path, time::Duration};
 
 use anyhow::Context;
 
@@ -10,7 +10,7 @@ use crate::{
     clients::venv,
     programs::{self, Engine},
     releases,
-    run::{Executed, cache, capture, with_timeout},
+    run::{Command, Executed, cache, capture, with_timeout},
 };
 
 const PYYAML: &str = "PyYAML==6.0.2";

@@ -1,7 +1,7 @@
 //! The `package` CI step. It packages the release build, then installs and uses the packages as a
 //! user would. The step downloads only PyYAML, pytest and a TiKV client.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use anyhow::Context;
 
@@ -9,7 +9,7 @@ use super::{NOTICES, Packages, containers, pack};
 use crate::{
     clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
     programs::{self, Engine},
-    run::{Executed, cache, capture, stream, with_timeout},
+    run::{Command, Executed, cache, capture, stream, with_timeout},
 };
 
 /// The timeout for each command in the smoke test.
