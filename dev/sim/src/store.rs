@@ -1,7 +1,7 @@
 //! Simulates a whole cluster under fault injection. It runs the real stores, appliers, Raft logs
 //! and snapshots, and a real scheduler with one or three members.
 //!
-//! - `run` defines the phases of a run.
+//! - `simulation` samples the options of a run, and `run` drives the run through its phases.
 //! - `machine` defines the process types and their disks, and `process` drives a store.
 //! - `lsm` runs and checks the on-disk storage engine, in the seeds that use it.
 //! - `schedulers` routes requests to the scheduler members, and `members` replaces members.
@@ -42,13 +42,14 @@ mod run;
 mod schedulers;
 mod serializable;
 mod sickness;
+mod simulation;
 mod status;
 mod txn;
 mod world;
 
 pub use feeds::Feeds;
-pub use run::{LIVENESS_MUTANTS, Stores};
 pub use serializable::Serializable;
+pub use simulation::{LIVENESS_MUTANTS, Stores};
 
 use crate::{nemesis::NemesisAction, world::MachineId};
 use raftstore::store::Token;
