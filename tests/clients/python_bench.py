@@ -6,6 +6,7 @@ Each worker increments two keys of its own per transaction, in its client's defa
 
 import argparse
 import asyncio
+import json
 import statistics
 import tempfile
 import time
@@ -79,10 +80,14 @@ async def compare(endpoint: str, rounds: int, seconds: float) -> None:
                 "threads": (client.begin, peer.begin),
                 "tasks": (async_client.begin, async_peer.begin),
             }
+            figures = {}
             for workers, kind in [(1, "threads"), (8, "threads"), (8, "tasks")]:
                 rates = [await measure(kind, workers, it, seconds) for it in begins[kind] * rounds]
                 ours, theirs = statistics.median(rates[::2]), statistics.median(rates[1::2])
                 print(f"{workers} {kind}: tinykv {ours:.0f}, tikv-client {theirs:.0f}", flush=True)
+                figures[f"{workers}_{kind}.tinykv_per_s"] = ours
+                figures[f"{workers}_{kind}.tikv_client_per_s"] = theirs
+            print(json.dumps({"figures": figures}))
 
 
 def main() -> None:

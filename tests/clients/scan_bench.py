@@ -7,6 +7,7 @@ usual PG* variables. The benchmark creates and drops the table `tinykv_item` the
 import argparse
 import contextlib
 import datetime
+import json
 import os
 import random
 import statistics
@@ -130,11 +131,16 @@ def main() -> None:
         urllib.request.urlopen(f"http://{status}/compact", data=b"").close()
 
         store_stat = Path(f"/proc/{store.process.pid}/stat")
+        figures = {}
         for name, query in QUERIES.items():
             rounds = [measure(query, store_stat, args) for _ in range(args.rounds)]
             ours, theirs = map(statistics.median, zip(*rounds))
             ratio = statistics.median(ours / theirs for ours, theirs in rounds)
             print(f"{name}: {ours:.0f} ns per row, PostgreSQL {theirs:.0f} ns, ratio {ratio:.2f}")
+            figures[f"{name}.tinykv_ns"] = ours
+            figures[f"{name}.postgres_ns"] = theirs
+            figures[f"{name}.cpu_ratio"] = ratio
+    print(json.dumps({"figures": figures}))
 
 
 if __name__ == "__main__":

@@ -12,9 +12,10 @@ mod tests;
 mod tools;
 
 use std::{
+    collections::BTreeMap,
     fs,
+    num::NonZeroUsize,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -22,10 +23,10 @@ use clap::{Args, builder::PossibleValuesParser};
 
 use self::{
     catalog::{Benchmark, Scale},
-    results::{Results, Run},
+    results::Results,
     tools::Tools,
 };
-use crate::run::{Executed, capture, with_timeout};
+use crate::{git, programs, run::Executed};
 
 /// The published results, relative to the workspace root.
 const RESULTS: &str = "docs/reference/figures.json";
@@ -39,6 +40,9 @@ pub(crate) struct FiguresArgs {
     /// Only generate the tables from the recorded results.
     #[arg(long, conflicts_with_all = ["benchmarks", "trial"])]
     pages: bool,
+    /// Record the median of this many runs of each benchmark.
+    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "trial")]
+    runs: NonZeroUsize,
     /// Run at the smallest scale, and write the results to this new file. Publishes nothing.
     #[arg(long, value_name = "FILE")]
     trial: Option<PathBuf>,
@@ -53,46 +57,53 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
         return write_pages(root);
     }
 
-    let (scale, file, mut results) = match &args.trial {
-        Some(file) => {
-            ensure!(!file.exists(), "{} exists; give the trial a new file", file.display());
-            (Scale::Trial, file.clone(), Results::default())
-        }
-        None => (Scale::Full, root.join(RESULTS), Results::read(&root.join(RESULTS))?),
-    };
+    let scale = if args.trial.is_some() { Scale::Trial } else { Scale::Full };
     let mut selected = catalog::all(scale);
     if !args.benchmarks.is_empty() {
         selected.retain(|benchmark| args.benchmarks.iter().any(|name| name == benchmark.name));
     }
 
     let tools = Tools { root, prebuilt: args.binaries.as_deref() };
-    let measured = for_each(&selected, |benchmark| {
-        // Each benchmark builds its programs, so the checkout is inspected each time.
-        let commit = if scale == Scale::Full { clean_commit(root)? } else { "trial".to_owned() };
-        let run = Run {
-            commit,
-            method: format!("`{}`", benchmark.command()),
-            cores: std::thread::available_parallelism()?.get(),
-            values: tools.measure(benchmark)?,
-        };
-        results.replace(benchmark, run);
-        results.write(&file)
-    });
+    if let Some(file) = &args.trial {
+        ensure!(!file.exists(), "{} exists; give the trial a new file", file.display());
+        let mut values = BTreeMap::new();
+        return for_each(&selected, |benchmark| {
+            values.insert(benchmark.name, tools.measure(benchmark)?);
+            Ok(fs::write(file, serde_json::to_string_pretty(&values)?)?)
+        });
+    }
 
-    let published = if scale == Scale::Full { write_pages(root) } else { Ok(()) };
-    measured.and(published)
+    let commit = measured_commit(root)?;
+    let mut results = Results::read(&root.join(RESULTS))?;
+    let measured = for_each(&selected, |benchmark| {
+        let runs = (0..args.runs.get()).map(|_| tools.measure(benchmark));
+        let runs = runs.collect::<anyhow::Result<Vec<_>>>()?;
+        git::check_unchanged(root, &commit)?;
+        results.record(benchmark, commit.clone(), &runs)?;
+        results.write(&root.join(RESULTS))
+    });
+    measured.and(write_pages(root))
 }
 
-/// Runs all benchmarks without recording them. Fails if a figure is missing, or is worse than its
-/// recorded value by more than its tolerance.
+/// Runs all benchmarks. Fails if a figure is missing, or is worse than its recorded value by more
+/// than its tolerance. Records the figures only if all pass, so that a retry meets the same gates.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
-    let recorded = Results::read(&root.join(RESULTS))?;
+    let commit = measured_commit(root)?;
+    let mut results = Results::read(&root.join(RESULTS))?;
     let tools = Tools { root, prebuilt: None };
     let benchmarks = catalog::all(Scale::Full);
-    for_each(&benchmarks, |benchmark| recorded.check(benchmark, || tools.measure(benchmark)))?;
+    for_each(&benchmarks, |benchmark| {
+        let runs = results.check(benchmark, || tools.measure(benchmark))?;
+        results.record(benchmark, commit.clone(), &runs)
+    })?;
 
-    let count = benchmarks.iter().map(|benchmark| benchmark.figures.len() as u64).sum();
-    Ok(Executed::new(count, "figures without a regression"))
+    git::check_unchanged(root, &commit)?;
+    results.write(&root.join(RESULTS))?;
+    write_pages(root)?;
+    Ok(Executed::new(
+        benchmarks.len() as u64,
+        format!("benchmarks without a regression, recorded in {RESULTS}"),
+    ))
 }
 
 /// Returns a message for each page whose tables differ from the recorded results.
@@ -132,12 +143,12 @@ fn for_each(
     Ok(())
 }
 
-/// Returns the checked-out commit. Fails if anything other than the manual differs from it.
-fn clean_commit(root: &Path) -> anyhow::Result<String> {
-    let git = |arguments: &[&str]| {
-        capture(with_timeout(Duration::from_secs(60), "git").current_dir(root).args(arguments))
-    };
-    let changes = git(&["status", "--porcelain", "--", ":!docs", ":!*.md"])?;
-    ensure!(changes.is_empty(), "the checkout has changes; commit them, or use --trial");
-    Ok(git(&["rev-parse", "--short=8", "HEAD"])?.trim().to_owned())
+/// Returns the commit whose release build the benchmarks will measure.
+fn measured_commit(root: &Path) -> anyhow::Result<String> {
+    ensure!(
+        programs::given(programs::TINYKV_VARIABLE)?.is_none(),
+        "cannot publish figures of the binary in {}; unset it, or use --trial",
+        programs::TINYKV_VARIABLE
+    );
+    git::clean_commit(root)
 }

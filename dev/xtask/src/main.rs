@@ -23,6 +23,7 @@ mod examples;
 mod faults;
 mod figures;
 mod fuzz;
+mod git;
 mod go_clients;
 mod licences;
 mod lint;

@@ -4,6 +4,7 @@
 // For each API and region count, it starts a tinykv cluster and an etcd cluster on loopback, with three
 // replicas and default settings. Each round measures one cluster and then the other, so that a
 // change in the machine's speed affects both. The result is the median ratio of the rounds.
+// The last line of the output repeats all results as named JSON figures.
 //
 // Usage:
 //
@@ -16,6 +17,7 @@ package main
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
@@ -56,6 +58,9 @@ type options struct {
 	matrix
 }
 
+// figures holds the results by name.
+var figures = map[string]float64{}
+
 func main() {
 	var opts options
 	flag.StringVar(&opts.tinykv, "tinykv", "", "`path` of the tinykv binary (required)")
@@ -74,7 +79,11 @@ func main() {
 		os.Exit(2)
 	}
 	log.SetLevel(zap.FatalLevel) // client-go logs to standard output.
-	if err := run(opts); err != nil {
+	err := run(opts)
+	if err == nil {
+		err = json.NewEncoder(os.Stdout).Encode(map[string]any{"figures": figures})
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
 		os.Exit(1)
 	}
@@ -149,7 +158,7 @@ func compareClusters(ctx context.Context, opts options, api string, regions int)
 				{"tinykv", w.tinykv, []string{scheduler}, servers.pids[:tinykvProcesses]},
 				{"etcd", w.etcd, members, servers.pids[tinykvProcesses:]},
 			}
-			name := fmt.Sprintf("%-9s %5d regions %s", w.name, regions, keys)
+			name := fmt.Sprintf("%s.%d_regions.%s", w.name, regions, keys)
 			if err := compare(servers.ctx, opts, name, regions, systems, distributions[keys]); err != nil {
 				return fmt.Errorf("%s: %w", w.name, err)
 			}
@@ -189,16 +198,16 @@ func compare(ctx context.Context, opts options, name string, regions int, system
 		fmt.Printf("%-9s round %d: tinykv %6.0f/s at %3.0f µs, etcd %6.0f/s at %3.0f µs\n",
 			name, round+1, ours.throughput, ours.cpuMicros, theirs.throughput, theirs.cpuMicros)
 	}
-	fmt.Printf("%-9s throughput: %s\n", name, summarize(throughputRatios))
-	fmt.Printf("%-9s server CPU: %s\n", name, summarize(cpuRatios))
+	record(name+".throughput_ratio", throughputRatios...)
+	record(name+".cpu_ratio", cpuRatios...)
 	return nil
 }
 
-// summarize describes the median and the range of the ratios.
-func summarize(ratios []float64) string {
+// record makes the median of the ratios a figure, and prints it with their range.
+func record(name string, ratios ...float64) {
 	slices.Sort(ratios)
-	median := (ratios[(len(ratios)-1)/2] + ratios[len(ratios)/2]) / 2
-	return fmt.Sprintf("median ratio %.2f (min %.2f, max %.2f)", median, ratios[0], ratios[len(ratios)-1])
+	figures[name] = (ratios[(len(ratios)-1)/2] + ratios[len(ratios)/2]) / 2
+	fmt.Printf("%s: median %.2f (min %.2f, max %.2f)\n", name, figures[name], ratios[0], ratios[len(ratios)-1])
 }
 
 // A system is a running cluster and its client.

@@ -69,7 +69,7 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 		if width == 2 {
 			return surge(ctx, opts, "transfers", transaction(client, width, true))
 		}
-		return surge(ctx, opts, "wide transactions", transaction(client, width, false))
+		return surge(ctx, opts, "wide_txns", transaction(client, width, false))
 	}
 
 	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
@@ -77,10 +77,10 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 		return err
 	}
 	defer client.Close()
-	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw batches", rawBatch(client, width)))
+	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw_batches", rawBatch(client, width)))
 }
 
-// surge prints the goodput in the second half of a period at twice the capacity.
+// surge records the goodput in the second half of a period at twice the capacity. Each round is a new surge.
 func surge(ctx context.Context, opts options, name string, op operation) error {
 	// Cold caches and routes would understate the capacity.
 	closedLoop(ctx, op, opts.duration)
@@ -103,12 +103,20 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 	}
 
 	measure := func(label string, op operation) error {
-		served := goodput(ctx, op, 2*capacity, opts.duration, opts.duration)
-		if served >= servedShare*2*capacity {
-			return fmt.Errorf("%.0f %s per second did not overload the stores; rerun on an idle machine", 2*capacity, name)
+		var shares []float64
+		for range opts.rounds {
+			served := goodput(ctx, op, 2*capacity, opts.duration, opts.duration)
+			if served >= servedShare*2*capacity {
+				return fmt.Errorf("%.0f %s per second did not overload the stores; rerun on an idle machine", 2*capacity, name)
+			}
+			fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, served/capacity, capacity)
+			shares = append(shares, served/capacity)
+			if err := awaitRecovery(ctx, op, capacity/2, opts.duration); err != nil {
+				return err
+			}
 		}
-		fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, served/capacity, capacity)
-		return awaitRecovery(ctx, op, capacity/2, opts.duration)
+		record(name+"."+label, shares...)
+		return nil
 	}
 	if err := measure("cancelled", cancelling(op)); err != nil {
 		return err
@@ -189,7 +197,8 @@ func neighbours(ctx context.Context, opts options, scheduler string, client *raw
 		return errors.New("the heavy client exited early")
 	}
 	for i, name := range []string{"get", "put"} {
-		fmt.Printf("light %s: ratio %.1f (%v alone)\n", name, beside[i].Seconds()/alone[i].Seconds(), alone[i])
+		fmt.Printf("light %s: %v alone\n", name, alone[i])
+		record("light."+name+"_ratio", beside[i].Seconds()/alone[i].Seconds())
 	}
 	return nil
 }

@@ -15,7 +15,7 @@ mod stages;
 mod storage;
 mod watchers;
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -32,6 +32,18 @@ pub(crate) struct Gates {
     engine: String,
     scale_down: u64,
     gates: Vec<Gate>,
+    /// The named values of all gates. A value that could not be measured is `null`.
+    figures: BTreeMap<String, f64>,
+    /// The failed requests of all comparisons, plus the crashed stores.
+    failures: u64,
+}
+
+impl Gates {
+    fn new(engine: String, scale_down: u64, gates: Vec<Gate>) -> Gates {
+        let figures = gates.iter().flat_map(|gate| gate.figures.clone()).collect();
+        let failures = gates.iter().map(|gate| gate.failures).sum();
+        Gates { engine, scale_down, gates, figures, failures }
+    }
 }
 
 /// Runs `tinykv bench gates`.
@@ -68,7 +80,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
         gates.extend(measured?);
     }
 
-    print(&Gates { engine: args.engine, scale_down: args.scale_down, gates }, json)
+    print(&Gates::new(args.engine, args.scale_down, gates), json)
 }
 
 impl fmt::Display for Gates {
@@ -82,7 +94,7 @@ impl fmt::Display for Gates {
             )?;
         }
 
-        for Gate { gate, what, target, measured, is_met, note } in &self.gates {
+        for Gate { gate, what, target, measured, is_met, note, .. } in &self.gates {
             let verdict = match is_met {
                 Some(true) => "met",
                 Some(false) => "MISSED",
@@ -114,10 +126,13 @@ mod tests {
 
     #[test]
     fn json_field_names_are_stable() {
-        let json =
-            serde_json::to_value(Gate::new("G1", "x", Threshold::AtLeast(2.5), 3.0)).unwrap();
-        assert_eq!(json["bar"], ">= 2.5");
-        assert_eq!(json["holds"], true);
+        let gate = Gate::new("G1", "x", Threshold::AtLeast(2.5), 3.0).with_failures(2);
+        let gates = vec![gate.named("a").with_figure("b", f64::NAN)];
+        let json = serde_json::to_value(Gates::new(String::new(), 1, gates)).unwrap();
+        assert_eq!(json["gates"][0]["bar"], ">= 2.5");
+        assert_eq!(json["gates"][0]["holds"], true);
+        assert_eq!(json["figures"], serde_json::json!({"a": 3.0, "b": null}));
+        assert_eq!(json["failures"], 2);
     }
 
     #[test]
@@ -128,7 +143,7 @@ mod tests {
             Gate::new("", "p50 relative to the normal disk", Threshold::None, 3.0),
         ];
 
-        let text = Gates { engine: "fjall".to_owned(), scale_down: 1, gates }.to_string();
+        let text = Gates::new("fjall".to_owned(), 1, gates).to_string();
         let lines: Vec<String> = text
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))

@@ -1,7 +1,6 @@
 //! The published figures: how each one is measured, labelled and judged.
 //!
-//! All benchmarks together should take under an hour. They exceed that, so add only figures that a
-//! reader needs.
+//! The benchmarks take a third of the shortest release run, so add only figures that a reader needs.
 
 /// The size and duration of the benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +36,8 @@ pub(super) struct Figure {
     pub row: &'static str,
     /// `None` in a table with one value per row.
     pub column: Option<&'static str>,
-    /// The text that precedes the value on its line of the output, with `*` as a wildcard. The line
-    /// of a gate is `WHAT = MEASURED; NOTE`.
-    pub pattern: String,
+    /// The name of the value in the tool's JSON report.
+    pub key: String,
     pub unit: Unit,
 }
 
@@ -58,9 +56,7 @@ pub(super) enum Tolerance {
     AtMostTimes(f64),
     /// For a difference near zero, where a factor means nothing.
     Plus(f64),
-    /// For a share that can be zero.
-    Minus(f64),
-    /// Any value, because it measures another product.
+    /// Not a gate, because the figure measures another product.
     Baseline,
 }
 
@@ -69,7 +65,7 @@ const SPEEDUP: Unit = unit("×", Tolerance::AtLeastTimes(0.75));
 const COST: Unit = size("×");
 
 /// The successful operations in a surge, relative to the capacity.
-const GOODPUT: Unit = unit("×", Tolerance::Minus(0.25));
+const GOODPUT: Unit = unit("×", Tolerance::AtLeastTimes(0.67));
 
 /// A tail latency, or a ratio of two. Each rests on a few requests.
 const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
@@ -94,74 +90,77 @@ const fn unit(suffix: &'static str, tolerance: Tolerance) -> Unit {
     Unit { suffix, divisor: 1.0, tolerance }
 }
 
-/// The label, pattern and unit of a row or a column.
+/// The label, key and unit of a row or a column.
 type Line<'a> = (&'static str, &'a str, Unit);
 
 /// The stages of `tinykv bench gates` that have published figures.
 #[rustfmt::skip]
 const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
     ("puts", Tool::GatesWithEtcd, &[
-        ("p50 with one client", "puts, 1 client*=", COST),
-        ("p99 at half of etcd's capacity", "puts at half of etcd*=", TAIL),
+        ("p50 with one client", "puts.p50_ratio", COST),
+        ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", TAIL),
     ]),
     ("storage", Tool::Gates, &[
-        ("Load: write amplification", "load: bytes*=", COST),
-        ("Load: disk usage relative to live data", "load: disk*=", COST),
-        ("Load: throughput", "load: bytes*;", throughput(" puts/s")),
-        ("Overwrite: write amplification", "overwrite: bytes*=", COST),
-        ("Overwrite: disk usage relative to live data", "overwrite: disk*=", COST),
-        ("Overwrite: throughput", "overwrite: bytes*;", throughput(" puts/s")),
-        ("Disk usage after the deletion", "delete all: disk*=", size(" MiB")),
-        ("Peak resident memory", "peak resident*=", size(" MiB")),
+        ("Load: write amplification", "storage.load_amplification", COST),
+        ("Load: disk usage relative to live data", "storage.load_disk_ratio", COST),
+        ("Load: throughput", "storage.load_per_s", throughput(" puts/s")),
+        ("Overwrite: write amplification", "storage.overwrite_amplification", COST),
+        ("Overwrite: disk usage relative to live data", "storage.overwrite_disk_ratio", COST),
+        ("Overwrite: throughput", "storage.overwrite_per_s", throughput(" puts/s")),
+        ("Disk usage after the deletion", "storage.deleted_disk_mib", size(" MiB")),
+        ("Peak resident memory", "storage.peak_mib", size(" MiB")),
     ]),
     ("backup", Tool::Gates, &[
-        ("Backup throughput", "puts during*baseline;", throughput(" MB/s")),
-        ("Put p99 latency during a backup, relative to none", "puts during*=", TAIL),
-        ("Restore throughput", "restore*; restore", throughput(" MB/s")),
+        ("Backup throughput", "backup.mb_per_s", throughput(" MB/s")),
+        ("Put p99 latency during a backup, relative to none", "backup.p99_ratio", TAIL),
+        ("Restore throughput", "backup.restore_mb_per_s", throughput(" MB/s")),
     ]),
     ("serializable", Tool::Gates, &[
-        ("Throughput", "serializable*=", SPEEDUP),
-        ("CPU", "serializable*CPU ratio", COST),
+        ("Throughput", "serializable.throughput_ratio", SPEEDUP),
+        ("CPU", "serializable.cpu_ratio", COST),
     ]),
     ("idle", Tool::Gates, &[
-        ("Memory per idle replica", "idle regions: KiB*=", size(" KiB")),
-        ("Idle CPU of all stores, as a share of one core", "*% of one CPU*=", time("%")),
-        ("First read after `kill -9` of all stores", "kill -9*=", time(" s")),
+        ("Memory per idle replica", "idle.kib_per_replica", size(" KiB")),
+        ("Idle CPU of all stores, as a share of one core", "idle.cpu_percent", time("%")),
+        ("First read after `kill -9` of all stores", "idle.first_read_s", time(" s")),
     ]),
     ("replica", Tool::Gates, &[
-        ("Transfer throughput", "replica move*=", throughput(" MB/s")),
-        ("Put p99 latency during the move, relative to none", "puts during replica*=", TAIL),
+        ("Transfer throughput", "replica.mb_per_s", throughput(" MB/s")),
+        ("Put p99 latency during the move, relative to none", "replica.p99_ratio", TAIL),
     ]),
     ("watches", Tool::Gates, &[
-        ("Watch of 1,000 regions: commit to watcher, p50", "commit*, 1000 regions*=", time(" ms")),
-        ("Idle watch of 5,000 regions: added CPU of client and servers", "idle watch*=",
+        ("Watch of 1,000 regions: commit to watcher, p50",
+            "watches.p50_ms_1000_regions", time(" ms")),
+        ("Idle watch of 5,000 regions: added CPU of client and servers", "watches.idle_cores",
             unit(" cores", Tolerance::Plus(0.02))),
     ]),
     ("watchers", Tool::Gates, &[
-        ("10,000 HTTP watchers: peak memory of the scheduler", "*peak memory*=", size(" MiB")),
-        ("10,000 HTTP watchers: commit to the last one", "*last watcher*=",
+        ("10,000 HTTP watchers: peak memory of the scheduler", "watchers.peak_mib", size(" MiB")),
+        ("10,000 HTTP watchers: commit to the last one", "watchers.last_ms",
             Unit { divisor: 1e3, ..time(" s") }),
     ]),
     ("changes", Tool::Gates, &[
-        ("Largest lag of the backup's checkpoint", "*checkpoint lag*=", time(" s")),
-        ("Write throughput relative to a cluster without a backup", "transactions*=", SPEEDUP),
+        ("Largest lag of the backup's checkpoint", "changes.lag_s", time(" s")),
+        ("Write throughput relative to a cluster without a backup",
+            "changes.throughput_ratio", SPEEDUP),
     ]),
     ("neighbors", Tool::Gates, &[
-        ("Peak memory of the store", "*peak store memory*=",
+        ("Peak memory of the store", "neighbors.peak_mib",
             Unit { divisor: 1024.0, ..size(" GiB") }),
         // The p99 of an idle store varies severalfold between runs, and would dominate a ratio.
-        ("Get p99 latency", "gets with*;", Unit { suffix: " ms", ..TAIL }),
-        ("Put p99 latency", "puts with*;", Unit { suffix: " ms", ..TAIL }),
+        ("Get p99 latency", "neighbors.gets_p99_ms", Unit { suffix: " ms", ..TAIL }),
+        ("Put p99 latency", "neighbors.puts_p99_ms", Unit { suffix: " ms", ..TAIL }),
     ]),
     ("tls", Tool::Gates, &[
-        ("TLS: gets", "TLS, gets*=", SPEEDUP),
-        ("TLS: batched gets", "TLS, batched gets*=", SPEEDUP),
-        ("TLS: puts", "TLS, puts*=", SPEEDUP),
-        ("TLS: batched puts", "TLS, batched puts*=", SPEEDUP),
+        ("TLS: gets", "tls.gets.throughput_ratio", SPEEDUP),
+        ("TLS: batched gets", "tls.batched_gets.throughput_ratio", SPEEDUP),
+        ("TLS: puts", "tls.puts.throughput_ratio", SPEEDUP),
+        ("TLS: batched puts", "tls.batched_puts.throughput_ratio", SPEEDUP),
     ]),
     ("encryption", Tool::Gates, &[
-        ("Encryption at rest: gets that exceed the cache", "*, gets of 200 MB*=", SPEEDUP),
-        ("Encryption at rest: puts", "*, puts*=", SPEEDUP),
+        ("Encryption at rest: gets that exceed the cache",
+            "encryption.uncached_gets.throughput_ratio", SPEEDUP),
+        ("Encryption at rest: puts", "encryption.puts.throughput_ratio", SPEEDUP),
     ]),
 ];
 
@@ -179,14 +178,14 @@ pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
 
 fn scans(scale: Scale) -> Benchmark {
     let rows = [
-        ("Count", "count:"),
-        ("Filtered sum, like query 6 of TPC-H", "filter:"),
-        ("Grouped sums, like query 1 of TPC-H", "group:"),
+        ("Count", "count"),
+        ("Filtered sum, like query 6 of TPC-H", "filter"),
+        ("Grouped sums, like query 1 of TPC-H", "group"),
     ];
     let columns = [
-        ("tinykv", "", time(" ns")),
-        ("PostgreSQL", "*PostgreSQL", unit(" ns", Tolerance::Baseline)),
-        ("Relative CPU", "*ratio", COST),
+        ("tinykv", ".tinykv_ns", time(" ns")),
+        ("PostgreSQL", ".postgres_ns", unit(" ns", Tolerance::Baseline)),
+        ("Relative CPU", ".cpu_ratio", COST),
     ];
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(400_000, 10_000));
     Benchmark { name: "scans", tool: Tool::Scans, arguments, figures: grid(&rows, &columns) }
@@ -194,6 +193,7 @@ fn scans(scale: Scale) -> Benchmark {
 
 fn etcd(scale: Scale) -> Benchmark {
     let regions = scale.pick(1000, 2);
+    let many = format!(".{regions}_regions.uniform");
     let rows = [
         ("Raw gets", "raw-get"),
         ("Transactional gets", "txn-read"),
@@ -204,10 +204,10 @@ fn etcd(scale: Scale) -> Benchmark {
         ("Transactions that write 10 keys", "txn-put10"),
     ];
     let columns = [
-        ("Throughput, 1 region", " 1 regions*throughput*ratio", SPEEDUP),
-        ("CPU, 1 region", " 1 regions*CPU*ratio", COST),
-        ("Throughput, 1,000 regions", &format!(" {regions} regions*throughput*ratio"), SPEEDUP),
-        ("CPU, 1,000 regions", &format!(" {regions} regions*CPU*ratio"), COST),
+        ("Throughput, 1 region", ".1_regions.uniform.throughput_ratio", SPEEDUP),
+        ("CPU, 1 region", ".1_regions.uniform.cpu_ratio", COST),
+        ("Throughput, 1,000 regions", &format!("{many}.throughput_ratio"), SPEEDUP),
+        ("CPU, 1,000 regions", &format!("{many}.cpu_ratio"), COST),
     ];
     let rounds = scale.pick("-rounds 5 -duration 3s", "-rounds 1 -duration 1s -warmup 0s");
     let arguments = format!("{rounds} -regions 1,{regions} -keys uniform");
@@ -216,25 +216,26 @@ fn etcd(scale: Scale) -> Benchmark {
 
 fn overload(scale: Scale) -> Benchmark {
     let figures = list(&[
-        ("Goodput with cancellation: raw writes of 10 keys", "raw batches: cancelled", GOODPUT),
-        ("Goodput with cancellation: transfers", "transfers: cancelled", GOODPUT),
-        ("Goodput with cancellation: transactions of 10 keys", "wide*: cancelled", GOODPUT),
-        ("Goodput with deadlines: raw writes of 10 keys", "raw batches: expired", GOODPUT),
-        ("Goodput with deadlines: transfers", "transfers: expired", GOODPUT),
-        ("Goodput with deadlines: transactions of 10 keys", "wide*: expired", GOODPUT),
-        ("A light client's median get latency, relative to alone", "light get: ratio", time("×")),
-        ("A light client's median put latency, relative to alone", "light put: ratio", time("×")),
+        ("Goodput with cancellation: raw writes of 10 keys", "raw_batches.cancelled", GOODPUT),
+        ("Goodput with cancellation: transfers", "transfers.cancelled", GOODPUT),
+        ("Goodput with cancellation: transactions of 10 keys", "wide_txns.cancelled", GOODPUT),
+        ("Goodput with deadlines: raw writes of 10 keys", "raw_batches.expired", GOODPUT),
+        ("Goodput with deadlines: transfers", "transfers.expired", GOODPUT),
+        ("Goodput with deadlines: transactions of 10 keys", "wide_txns.expired", GOODPUT),
+        ("A light client's median get latency, relative to alone", "light.get_ratio", time("×")),
+        ("A light client's median put latency, relative to alone", "light.put_ratio", time("×")),
     ]);
-    let arguments = format!("-overload -duration {}", scale.pick("5s", "1s"));
+    let arguments =
+        format!("-overload {}", scale.pick("-rounds 3 -duration 5s", "-rounds 1 -duration 1s"));
     Benchmark { name: "overload", tool: Tool::GoBench, arguments, figures }
 }
 
 fn python(scale: Scale) -> Benchmark {
     let rows =
-        [("1 thread", "1 threads:"), ("8 threads", "8 threads:"), ("8 asyncio tasks", "8 tasks:")];
+        [("1 thread", "1_threads"), ("8 threads", "8_threads"), ("8 asyncio tasks", "8_tasks")];
     let columns = [
-        ("tinykv", " tinykv", throughput("/s")),
-        ("tikv-client 0.0.4", "*tikv-client", unit("/s", Tolerance::Baseline)),
+        ("tinykv", ".tinykv_per_s", throughput("/s")),
+        ("tikv-client 0.0.4", ".tikv_client_per_s", unit("/s", Tolerance::Baseline)),
     ];
     let arguments = scale.rounds().to_owned();
     Benchmark { name: "python", tool: Tool::Python, arguments, figures: grid(&rows, &columns) }
@@ -242,34 +243,30 @@ fn python(scale: Scale) -> Benchmark {
 
 fn failovers(scale: Scale) -> [Benchmark; 2] {
     let failover = |name, arguments, row| {
-        let columns = [("p50", "_p50_ms\":", OUTAGE), ("p99", "_p99_ms\":", OUTAGE)];
+        let columns = [("p50", "_p50_ms", OUTAGE), ("p99", "_p99_ms", OUTAGE)];
         Benchmark { name, tool: Tool::Chaos, arguments, figures: grid(&[row], &columns) }
     };
     let kills = format!("--kills {} --only kill-leader", scale.pick(40, 3));
     let losses = format!("--losses {} --every 5", scale.pick(21, 1));
-    let writes = ("Write outage after `kill -9` of the leader's store", "\"unavailable");
-    let timestamps = ("Timestamp outage after the loss of the scheduler leader", "\"pause");
+    let writes = ("Write outage after `kill -9` of the leader's store", "unavailable");
+    let timestamps = ("Timestamp outage after the loss of the scheduler leader", "pause");
     [failover("store-failover", kills, writes), failover("scheduler-failover", losses, timestamps)]
 }
 
 /// Returns the figures of a table with one value per row.
 fn list(rows: &[Line<'_>]) -> Vec<Figure> {
-    let figure = |&(row, pattern, unit): &Line<'_>| Figure {
-        row,
-        column: None,
-        pattern: pattern.to_owned(),
-        unit,
-    };
+    let figure =
+        |&(row, key, unit): &Line<'_>| Figure { row, column: None, key: key.to_owned(), unit };
     rows.iter().map(figure).collect()
 }
 
-/// Returns a figure for each row and column. The column's pattern follows the row's.
+/// Returns a figure for each row and column. The column's key follows the row's.
 fn grid(rows: &[(&'static str, &str)], columns: &[Line<'_>]) -> Vec<Figure> {
     let mut figures = Vec::new();
     for &(row, start) in rows {
         for &(column, end, unit) in columns {
-            let pattern = format!("{start}{end}");
-            figures.push(Figure { row, column: Some(column), pattern, unit });
+            let key = format!("{start}{end}");
+            figures.push(Figure { row, column: Some(column), key, unit });
         }
     }
     figures
@@ -313,12 +310,20 @@ impl Figure {
 }
 
 impl Tolerance {
+    /// Returns true if even the worst possible value would pass, so that the gate checks nothing.
+    pub(super) fn is_vacuous(self, recorded: f64) -> bool {
+        match self {
+            Tolerance::AtLeastTimes(_) => self.accepts(recorded, 0.0),
+            Tolerance::AtMostTimes(_) | Tolerance::Plus(_) => self.accepts(recorded, f64::MAX),
+            Tolerance::Baseline => false,
+        }
+    }
+
     pub(super) fn accepts(self, recorded: f64, value: f64) -> bool {
         match self {
             Tolerance::AtLeastTimes(factor) => value >= recorded * factor,
             Tolerance::AtMostTimes(factor) => value <= recorded * factor,
             Tolerance::Plus(margin) => value <= recorded + margin,
-            Tolerance::Minus(margin) => value >= recorded - margin,
             Tolerance::Baseline => true,
         }
     }

@@ -1,7 +1,7 @@
 //! Generates the tables of the README and the manual from the recorded results.
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
-//! `NAMES` lists benchmarks with the same columns.
+//! `NAMES` lists benchmarks with the same columns. A suffix `, columns PREFIX` selects some columns.
 
 use std::{fs, path::Path};
 
@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use super::{
     RESULTS,
     catalog::{self, Scale},
-    results::Results,
+    results::{Record, Results},
 };
 
 pub(super) const PAGES: [&str; 3] =
@@ -45,8 +45,9 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Returns the table of the named benchmarks, followed by the method of each run.
-fn table(names: &str, results: &Results) -> anyhow::Result<String> {
+/// Returns the table that a marker selects, followed by the method of each benchmark.
+fn table(selection: &str, results: &Results) -> anyhow::Result<String> {
+    let (names, prefix) = selection.split_once(", columns ").unwrap_or((selection, ""));
     let benchmarks = catalog::all(Scale::Full);
     let mut header = Vec::new();
     let mut body = String::new();
@@ -55,29 +56,29 @@ fn table(names: &str, results: &Results) -> anyhow::Result<String> {
     for name in names.split(' ') {
         let benchmark = benchmarks.iter().find(|benchmark| benchmark.name == name);
         let benchmark = benchmark.with_context(|| format!("no benchmark is called {name}"))?;
-        for row in benchmark.figures.chunk_by(|a, b| a.row == b.row) {
+        let record = results.get(name)?;
+
+        let mut figures = Vec::from_iter(&benchmark.figures);
+        figures.retain(|figure| figure.column.unwrap_or_default().starts_with(prefix));
+        for row in figures.chunk_by(|a, b| a.row == b.row) {
             let columns: Vec<_> = row.iter().map(|it| it.column.unwrap_or("Result")).collect();
             ensure!(header.is_empty() || header == columns, "{names} have different columns");
             header = columns;
 
-            let (_, run) = results.get(name, &row[0])?;
             body += &format!("| {} |", row[0].row);
             for figure in row {
-                let (value, source) = results.get(name, figure)?;
-                ensure!(source.commit == run.commit, "the row \"{}\" mixes commits", figure.row);
-                body += &format!(" {}{} |", number(value), figure.unit.suffix);
+                body += &format!(" {}{} |", number(record.value(figure)?), figure.unit.suffix);
             }
-            body += &format!(" {} |\n", run.commit);
-
-            let method = format!("- {}, {} cores: {}\n", run.commit, run.cores, run.method);
-            if !methods.contains(&method) {
-                methods += &method;
-            }
+            body += "\n";
         }
+
+        let Record { commit, cores, command, runs, .. } = record;
+        let median = if *runs > 1 { format!(", the median of {runs} runs") } else { String::new() };
+        methods += &format!("- Commit {commit}, {cores} cores: `{command}`{median}\n");
     }
 
-    let rule = "---|".repeat(header.len() + 2);
-    Ok(format!("| Measurement | {} | Commit |\n|{rule}\n{body}\n{methods}", header.join(" | ")))
+    let rule = "---|".repeat(header.len() + 1);
+    Ok(format!("| Measurement | {} |\n|{rule}\n{body}\n{methods}", header.join(" | ")))
 }
 
 /// Formats a value with few decimals, because further digits would be noise.

@@ -4,31 +4,64 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
 use super::catalog::{Benchmark, Figure};
 
 /// Measured values, by [`Figure::name`].
 pub(super) type Values = BTreeMap<String, f64>;
 
-/// The runs that the published figures come from, by benchmark.
+/// The published figures, by benchmark.
 #[derive(Debug, Default, Deserialize, Serialize)]
-pub(super) struct Results(BTreeMap<String, Vec<Run>>);
+pub(super) struct Results(BTreeMap<String, Record>);
 
-/// One run of a benchmark.
+/// The published figures of one benchmark.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Run {
+#[serde(deny_unknown_fields)]
+pub(super) struct Record {
     pub commit: String,
-    /// The command and any special conditions, in Markdown.
-    pub method: String,
+    pub command: String,
     /// The machine's CPU count.
     pub cores: usize,
-    pub values: Values,
+    /// Each value is the median of this many runs of the command.
+    pub runs: usize,
+    values: Values,
+    /// Covers the other fields, and so reveals an edit by hand.
+    checksum: String,
+}
+
+impl Record {
+    fn compute_checksum(&self) -> String {
+        let fields = json!([self.commit, self.command, self.cores, self.runs, self.values]);
+        Sha256::digest(fields.to_string())[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    pub(super) fn value(&self, figure: &Figure) -> anyhow::Result<f64> {
+        let name = figure.name();
+        let value = *self.values.get(&name).with_context(|| format!("\"{name}\" has no record"))?;
+        ensure!(
+            !figure.unit.tolerance.is_vacuous(value),
+            "the gate of \"{name}\" cannot fail with a record of {value}"
+        );
+        Ok(value)
+    }
 }
 
 impl Results {
     pub(super) fn read(path: &Path) -> anyhow::Result<Results> {
         let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        serde_json::from_slice(&text).with_context(|| format!("cannot parse {}", path.display()))
+        let results: Results = serde_json::from_slice(&text)
+            .with_context(|| format!("cannot parse {}", path.display()))?;
+
+        for (name, record) in &results.0 {
+            ensure!(
+                record.checksum == record.compute_checksum(),
+                "{} was edited by hand; restore it, and run `cargo xtask figures {name}`",
+                path.display()
+            );
+        }
+        Ok(results)
     }
 
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
@@ -36,21 +69,43 @@ impl Results {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Replaces all runs of `benchmark`.
-    pub(super) fn replace(&mut self, benchmark: &Benchmark, run: Run) {
-        self.0.insert(benchmark.name.to_owned(), vec![run]);
+    /// Replaces the record of `benchmark` with the medians of `runs`. Rejects a value against which
+    /// no later run could fail.
+    pub(super) fn record(
+        &mut self,
+        benchmark: &Benchmark,
+        commit: String,
+        runs: &[Values],
+    ) -> anyhow::Result<()> {
+        let mut record = Record {
+            commit,
+            command: benchmark.command(),
+            cores: std::thread::available_parallelism()?.get(),
+            runs: runs.len(),
+            values: Values::new(),
+            checksum: String::new(),
+        };
+
+        for figure in &benchmark.figures {
+            let mut values = Vec::from_iter(runs.iter().map(|run| run[&figure.name()]));
+            values.sort_by(f64::total_cmp);
+            let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
+            record.values.insert(figure.name(), round(median));
+            record.value(figure)?;
+        }
+
+        record.checksum = record.compute_checksum();
+        self.0.insert(benchmark.name.to_owned(), record);
+        Ok(())
     }
 
-    /// Returns the recorded value of a figure, and the run that measured it.
-    pub(super) fn get(&self, benchmark: &str, figure: &Figure) -> anyhow::Result<(f64, &Run)> {
-        let name = figure.name();
-        let mut runs = self.0.get(benchmark).into_iter().flatten();
-        runs.find_map(|run| Some((*run.values.get(&name)?, run))).with_context(|| {
-            format!("\"{name}\" has no recorded result; run `cargo xtask figures {benchmark}`")
+    pub(super) fn get(&self, benchmark: &str) -> anyhow::Result<&Record> {
+        self.0.get(benchmark).with_context(|| {
+            format!("{benchmark} has no record; run `cargo xtask figures {benchmark}`")
         })
     }
 
-    /// Fails if a figure of `benchmark` is missing or has regressed.
+    /// Returns the runs of `benchmark`, unless a figure is missing or has regressed.
     ///
     /// Among dozens of figures, noise often spoils one. A figure therefore counts as a regression
     /// only if a second call of `measure` confirms it. An error is never retried.
@@ -58,17 +113,19 @@ impl Results {
         &self,
         benchmark: &Benchmark,
         mut measure: impl FnMut() -> anyhow::Result<Values>,
-    ) -> anyhow::Result<()> {
-        let suspected = self.regressions(benchmark, &measure()?)?;
+    ) -> anyhow::Result<Vec<Values>> {
+        let first = measure()?;
+        let suspected = self.regressions(benchmark, &first)?;
         if suspected.is_empty() {
-            return Ok(());
+            return Ok(vec![first]);
         }
 
         println!("measuring again to confirm {suspected:?}");
-        let mut confirmed = self.regressions(benchmark, &measure()?)?;
+        let second = measure()?;
+        let mut confirmed = self.regressions(benchmark, &second)?;
         confirmed.retain(|name, _| suspected.contains_key(name));
         ensure!(confirmed.is_empty(), "regressed in two runs: {confirmed:?}");
-        Ok(())
+        Ok(vec![first, second])
     }
 
     /// Describes each value that is outside its tolerance, by the figure's name.
@@ -77,15 +134,21 @@ impl Results {
         benchmark: &Benchmark,
         values: &Values,
     ) -> anyhow::Result<BTreeMap<String, String>> {
+        let record = self.get(benchmark.name)?;
         let mut regressions = BTreeMap::new();
         for figure in &benchmark.figures {
             let name = figure.name();
-            let (recorded, run) = self.get(benchmark.name, figure)?;
+            let recorded = record.value(figure)?;
             let value = *values.get(&name).with_context(|| format!("\"{name}\" is missing"))?;
             if !figure.unit.tolerance.accepts(recorded, value) {
-                regressions.insert(name, format!("{value}, but {recorded} at {}", run.commit));
+                regressions.insert(name, format!("{value}, but {recorded} at {}", record.commit));
             }
         }
         Ok(regressions)
     }
+}
+
+/// Rounds a value to the three decimals that are recorded.
+pub(super) fn round(value: f64) -> f64 {
+    (value * 1e3).round() / 1e3
 }

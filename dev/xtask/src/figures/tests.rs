@@ -15,25 +15,50 @@ fn values(throughput: f64, cpu: f64) -> Values {
 
 fn recorded(values: Values) -> Results {
     let mut results = Results::default();
-    let run = Run { commit: "abc".into(), method: "`run`".into(), cores: 2, values };
-    results.replace(&benchmark("serializable"), run);
+    results.record(&benchmark("serializable"), "abc".into(), &[values]).unwrap();
     results
 }
 
 #[test]
-fn gate_needs_one_valid_value_and_no_failed_request() {
-    let gate =
-        |measured: f64, note| json!({"what": "serializable", "measured": measured, "note": note});
-    let parse = |gates: &[_]| {
-        tools::parse(&benchmark("serializable"), &json!({ "gates": gates }).to_string())
+fn report_needs_every_figure_and_no_failed_request() {
+    let parse = |cpu: f64, failures: u64| {
+        let figures = json!({"serializable.throughput_ratio": 0.5, "serializable.cpu_ratio": cpu});
+        let report = json!({"figures": figures, "failures": failures});
+        tools::parse(&benchmark("serializable"), &format!("progress\n{report:#}\n"))
     };
 
-    let good = gate(0.5, "9 ops/s; CPU ratio 1.90");
-    assert!(parse(&[good.clone(), good.clone()]).is_err());
-    assert_eq!(parse(&[good]).unwrap(), values(0.5, 1.9));
-    assert!(parse(&[]).is_err());
-    assert!(parse(&[gate(f64::NAN, "CPU ratio 1.90")]).is_err());
-    assert!(parse(&[gate(0.5, "3 ERRORS; CPU ratio 1.90")]).is_err());
+    assert_eq!(parse(1.9, 0).unwrap(), values(0.5, 1.9));
+    assert!(parse(f64::NAN, 0).is_err());
+    assert!(parse(1.9, 3).is_err());
+}
+
+#[test]
+fn every_gate_can_fail() {
+    let mut results = Results::read(&crate::root().join(RESULTS)).unwrap();
+    for benchmark in catalog::all(Scale::Full) {
+        for figure in &benchmark.figures {
+            results.get(benchmark.name).unwrap().value(figure).unwrap();
+        }
+    }
+
+    let error = results.record(&benchmark("serializable"), "abc".into(), &[values(0.0, 1.0)]);
+    assert!(error.unwrap_err().to_string().contains("cannot fail"));
+    assert!(catalog::Tolerance::AtLeastTimes(0.0).is_vacuous(1.0));
+}
+
+#[test]
+fn record_holds_the_median_and_reveals_an_edit() {
+    let benchmark = benchmark("serializable");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut results = Results::default();
+    results.record(&benchmark, "abc".into(), &[0.9, 0.1, 0.25].map(|it| values(it, 1.0))).unwrap();
+    results.write(file.path()).unwrap();
+
+    let results = Results::read(file.path()).unwrap();
+    assert_eq!(results.get(benchmark.name).unwrap().value(&benchmark.figures[0]).unwrap(), 0.25);
+
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("0.25", "0.9")).unwrap();
+    assert!(Results::read(file.path()).unwrap_err().to_string().contains("edited by hand"));
 }
 
 #[test]
@@ -65,10 +90,13 @@ fn confirmed_regression_or_missing_result_fails() {
 
 #[test]
 fn edited_table_is_reported_and_restored() {
-    let page = "Before\n<!-- figures: serializable -->\n\n\
-                | Measurement | Result | Commit |\n|---|---|---|\n\
-                | Throughput | 0.47× | abc |\n| CPU | 123,456× | abc |\n\n\
-                - abc, 2 cores: `run`\n\n<!-- end of figures -->\nAfter\n";
+    let cores = std::thread::available_parallelism().unwrap();
+    let command = benchmark("serializable").command();
+    let page = &format!(
+        "Before\n<!-- figures: serializable -->\n\n\
+         | Measurement | Result |\n|---|---|\n| Throughput | 0.47× |\n| CPU | 123,456× |\n\n\
+         - Commit abc, {cores} cores: `{command}`\n\n<!-- end of figures -->\nAfter\n"
+    );
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
     for path in pages::PAGES.map(|path| root.join(path)) {
@@ -82,7 +110,7 @@ fn edited_table_is_reported_and_restored() {
     fs::write(&readme, page.replace("0.47", "0.9")).unwrap();
     assert_eq!(check_pages(root).unwrap().len(), 1);
     write_pages(root).unwrap();
-    assert_eq!(fs::read_to_string(&readme).unwrap(), page);
+    assert_eq!(fs::read_to_string(&readme).unwrap(), *page);
 
     for (from, to) in [("serializable", "tls"), ("serial", ""), ("end of", ""), ("figures:", "")] {
         fs::write(&readme, page.replace(from, to)).unwrap();

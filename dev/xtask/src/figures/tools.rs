@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, bail, ensure};
-use serde::Deserialize;
+use anyhow::{Context, ensure};
+use serde_json::Value;
 
 use super::{
-    catalog::{Benchmark, Figure, Tolerance, Tool},
-    results::Values,
+    catalog::{Benchmark, Tolerance, Tool},
+    results::{Values, round},
 };
 use crate::{
     clients::{copy_dir, interpreter, venv},
@@ -31,19 +31,6 @@ pub(super) struct Tools<'a> {
     pub root: &'a Path,
     /// A directory of programs to use instead of release builds.
     pub prebuilt: Option<&'a Path>,
-}
-
-#[derive(Deserialize)]
-struct GatesReport {
-    gates: Vec<Gate>,
-}
-
-#[derive(Deserialize)]
-struct Gate {
-    what: String,
-    /// `None` if the stage could not measure the value.
-    measured: Option<f64>,
-    note: String,
 }
 
 impl Tools<'_> {
@@ -127,38 +114,28 @@ impl Tools<'_> {
     }
 }
 
-/// Reads every figure of `benchmark` from the output of its tool.
+/// Reads every figure of `benchmark` from the JSON report that ends the output of its tool.
 pub(super) fn parse(benchmark: &Benchmark, output: &str) -> anyhow::Result<Values> {
-    let mut lines = Vec::new();
-    if matches!(benchmark.tool, Tool::Gates | Tool::GatesWithEtcd) {
-        let report: GatesReport = serde_json::from_str(output).context("invalid report")?;
-        for Gate { what, measured, note } in report.gates {
-            // The released report mentions failed requests and a crashed store only in its notes.
-            ensure!(!note.contains("ERRORS") && !note.contains("EXITED"), "{what}: {note}");
-            lines.push(format!("{what} = {}; {note}", measured.unwrap_or(f64::NAN)));
+    let start = output.rfind("\n{").unwrap_or(0);
+    let report: Value = serde_json::from_str(&output[start..]).context("invalid JSON report")?;
+    let figures = match benchmark.tool {
+        Tool::Gates | Tool::GatesWithEtcd => {
+            // The other tools exit with an error instead.
+            ensure!(report["failures"] == 0, "{} requests or stores failed", report["failures"]);
+            &report["figures"]
         }
-    } else {
-        lines.extend(output.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")));
-    }
-    benchmark.figures.iter().map(|figure| Ok((figure.name(), find(figure, &lines)?))).collect()
-}
-
-fn find(figure: &Figure, lines: &[String]) -> anyhow::Result<f64> {
-    let pattern = &figure.pattern;
-    let matches = lines.iter().filter_map(|line| {
-        let mut parts = pattern.split('*');
-        let rest = line.strip_prefix(parts.next()?)?;
-        parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
-    });
-    let matches: Vec<&str> = matches.collect();
-    let [rest] = matches[..] else {
-        bail!("{} lines of the output match `{pattern}`, instead of one", matches.len());
+        Tool::GoBench | Tool::Python | Tool::Scans => &report["figures"],
+        Tool::Chaos => &report,
     };
 
-    // The tools print zero for a value that they could not measure. Few figures can be zero.
-    let can_be_zero = matches!(figure.unit.tolerance, Tolerance::Plus(_) | Tolerance::Minus(_));
-    let word = rest.trim_start().split([' ', ',', ';']).next().unwrap_or_default();
-    let value = word.parse::<f64>().ok().filter(|it| it.is_finite() && (*it > 0.0 || can_be_zero));
-    let value = value.with_context(|| format!("\"{}\" was not measured: {word}", figure.name()))?;
-    Ok((value.max(0.0) / figure.unit.divisor * 1e3).round() / 1e3)
+    let mut values = Values::new();
+    for figure in &benchmark.figures {
+        // A cost of zero would pass its gate, but only means that the tool measured nothing.
+        let can_be_zero =
+            matches!(figure.unit.tolerance, Tolerance::Plus(_) | Tolerance::AtLeastTimes(_));
+        let value = figures[&figure.key].as_f64().filter(|value| *value > 0.0 || can_be_zero);
+        let value = value.with_context(|| format!("{} was not measured", figure.key))?;
+        values.insert(figure.name(), round(value.max(0.0) / figure.unit.divisor));
+    }
+    Ok(values)
 }

@@ -68,7 +68,8 @@ async fn watches(args: &GatesArgs) -> Measured {
         split(args, &client, regions).await?;
         let latencies = latencies_ms(args, &client).await?;
         let what = format!("commit to watcher, {regions} regions: p50 in ms");
-        let gate = Gate::new("", what, Threshold::AtMost(p50_max), percentile(&latencies, 50));
+        let gate = Gate::new("", what, Threshold::AtMost(p50_max), percentile(&latencies, 50))
+            .named(&format!("watches.p50_ms_{regions}_regions"));
         gates.push(gate.with_note(format!("p99 {:.0} ms", percentile(&latencies, 99))));
     }
     let small_start = start_cpu(&cluster).await?;
@@ -87,7 +88,8 @@ async fn watches(args: &GatesArgs) -> Measured {
     drop(watch);
     let baseline = idle_cores(args, &cluster).await?;
     let what = "idle watch, 5000 regions: added cores of client and servers";
-    let gate = Gate::new("", what, Threshold::AtMost(0.02), watched - baseline);
+    let gate = Gate::new("", what, Threshold::AtMost(0.02), watched - baseline)
+        .named("watches.idle_cores");
     gates.push(gate.with_note(format!("{watched:.3} with the watch, {baseline:.3} without")));
 
     split(args, &client, BOUNDARIES).await?;
@@ -235,8 +237,10 @@ async fn continuous_backup(args: &GatesArgs) -> Measured {
     let lag = "continuous backup: largest checkpoint lag in seconds";
     let cost = "transactions, continuous backup: throughput relative to baseline";
     Ok(vec![
-        Gate::new("", lag, Threshold::AtMost(20.0), backup.lag_max_ms as f64 / 1e3),
-        throughput_gate("", cost, Threshold::AtLeast(0.9), &summary(&load, rounds)),
+        Gate::new("", lag, Threshold::AtMost(20.0), backup.lag_max_ms as f64 / 1e3)
+            .named("changes.lag_s"),
+        throughput_gate("", cost, Threshold::AtLeast(0.9), &summary(&load, rounds))
+            .named("changes.throughput_ratio"),
     ])
 }
 

@@ -33,12 +33,12 @@ use crate::{
     },
 };
 
-/// The workloads on which encryption is compared with plaintext.
-const RAW_WORKLOADS: [(&str, Workload, &str); 4] = [
-    ("gets, 64 clients", Workload::RawGet, "--clients 64"),
-    ("batched gets, 256 clients", Workload::RawGet, "--clients 256 --batch 16"),
-    ("puts, 64 clients", Workload::RawPut, "--clients 64"),
-    ("batched puts, 256 clients", Workload::RawPut, "--clients 256 --batch 16"),
+/// The workloads on which encryption is compared with plaintext: name, label, type and options.
+const RAW_WORKLOADS: [(&str, &str, Workload, &str); 4] = [
+    ("gets", "gets, 64 clients", Workload::RawGet, "--clients 64"),
+    ("batched_gets", "batched gets, 256 clients", Workload::RawGet, "--clients 256 --batch 16"),
+    ("puts", "puts, 64 clients", Workload::RawPut, "--clients 64"),
+    ("batched_puts", "batched puts, 256 clients", Workload::RawPut, "--clients 256 --batch 16"),
 ];
 
 /// Compares two clusters that are identical except that one uses TLS.
@@ -48,11 +48,11 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let encrypted = unless_signalled(args.cluster_with(STORES, &[], Some(files))).await?;
 
     let mut gates = Vec::new();
-    for (what, workload, line) in RAW_WORKLOADS {
+    for (name, what, workload, line) in RAW_WORKLOADS {
         let load = args.load(line);
         let comparison = compare(args, workload, (&encrypted, &load), (&plain, &load)).await?;
         let what = format!("TLS, {what}: throughput relative to plaintext");
-        gates.push(cost_gate(&what, 0.85, &comparison));
+        gates.push(cost_gate(&format!("tls.{name}"), &what, 0.85, &comparison));
     }
     Ok(gates)
 }
@@ -66,14 +66,15 @@ pub(super) async fn encryption(args: &GatesArgs) -> Measured {
 
     // The caches hold plaintext, so only the gets of a larger dataset decrypt anything.
     let large = format!("--clients 64 --value-size 2048 --keys {}", 100_000 / args.scale_down);
-    let uncached = ("gets of 200 MB, 64 clients", Workload::RawGet, large.as_str());
+    let uncached =
+        ("uncached_gets", "gets of 200 MB, 64 clients", Workload::RawGet, large.as_str());
 
     let mut gates = Vec::new();
-    for (what, workload, line) in RAW_WORKLOADS.into_iter().chain([uncached]) {
+    for (name, what, workload, line) in RAW_WORKLOADS.into_iter().chain([uncached]) {
         let load = args.load(line);
         let comparison = compare(args, workload, (&encrypted, &load), (&plain, &load)).await?;
         let what = format!("encryption at rest, {what}: throughput relative to plaintext");
-        gates.push(cost_gate(&what, 0.9, &comparison));
+        gates.push(cost_gate(&format!("encryption.{name}"), &what, 0.9, &comparison));
     }
     Ok(gates)
 }
@@ -88,7 +89,7 @@ pub(super) async fn serializable(args: &GatesArgs) -> Measured {
 
     let comparison = compare(args, Workload::TxnMixed, serializable, snapshot).await?;
     let what = "serializable transactions, 64 clients: throughput relative to snapshot isolation";
-    Ok(vec![cost_gate(what, 0.5, &comparison)])
+    Ok(vec![cost_gate("serializable", what, 0.5, &comparison)])
 }
 
 /// Runs a workload in alternating rounds on two clusters, or with two sets of options.
@@ -112,10 +113,13 @@ async fn compare(
     Ok(summary(load, rounds))
 }
 
-fn cost_gate(what: &str, ratio_min: f64, comparison: &compare::Comparison) -> Gate {
+fn cost_gate(name: &str, what: &str, ratio_min: f64, comparison: &compare::Comparison) -> Gate {
     let gate = throughput_gate("", what, Threshold::AtLeast(ratio_min), comparison);
-    let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
-    gate.with_note(note)
+    let cpu_ratio = or_nan(comparison.cpu_ratio_median);
+    let note = format!("{}; CPU ratio {cpu_ratio:.2}", gate.note);
+    gate.named(&format!("{name}.throughput_ratio"))
+        .with_figure(&format!("{name}.cpu_ratio"), cpu_ratio)
+        .with_note(note)
 }
 
 /// Measures the latency of puts during a backup and the throughput of a restore. Uses a single
@@ -161,8 +165,12 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
     let what = "puts during a backup: p99 relative to baseline";
     let restore_label = "restore: throughput relative to disk bandwidth";
     Ok(vec![
-        Gate::new("", what, Threshold::AtMost(2.0), during_backup.p99_ratio).with_note(note),
+        Gate::new("", what, Threshold::AtMost(2.0), during_backup.p99_ratio)
+            .named("backup.p99_ratio")
+            .with_figure("backup.mb_per_s", mb_per_s(took))
+            .with_note(note),
         Gate::new("", restore_label, Threshold::AtLeast(0.5), restored / disk)
+            .with_figure("backup.restore_mb_per_s", restored)
             .with_note(format!("restore {restored:.0} MB/s, disk {disk:.0} MB/s")),
     ])
 }

@@ -48,6 +48,12 @@ pub(crate) struct Gate {
     pub(super) is_met: Option<bool>,
     /// Additional details, such as the absolute values behind a ratio.
     pub(super) note: String,
+    /// The values that scripts read, under names that are unique among all stages.
+    #[serde(skip)]
+    pub(super) figures: Vec<(String, f64)>,
+    /// The number of failed requests and crashed stores during the measurement.
+    #[serde(skip)]
+    pub(super) failures: u64,
 }
 
 impl Gate {
@@ -60,7 +66,31 @@ impl Gate {
         let is_met = target.is_met(measured);
         let what = what.into();
         let note = String::new();
-        Gate { gate, what, target: target.to_string(), measured, is_met, note }
+        Gate {
+            gate,
+            what,
+            target: target.to_string(),
+            measured,
+            is_met,
+            note,
+            figures: Vec::new(),
+            failures: 0,
+        }
+    }
+
+    /// Reports the measured value as the figure `name`.
+    pub(super) fn named(self, name: &str) -> Gate {
+        let measured = self.measured;
+        self.with_figure(name, measured)
+    }
+
+    pub(super) fn with_figure(mut self, name: &str, value: f64) -> Gate {
+        self.figures.push((name.to_owned(), value));
+        self
+    }
+
+    pub(super) fn with_failures(self, failures: u64) -> Gate {
+        Gate { failures, ..self }
     }
 
     pub(super) fn with_note(self, note: String) -> Gate {

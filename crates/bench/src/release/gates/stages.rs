@@ -108,16 +108,17 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
             "puts, 1 client: p50 relative to etcd",
             Threshold::AtMost(0.75),
             or_nan(one.p50_ratio_median),
-        ),
+        )
+        .named("puts.p50_ratio"),
     ];
 
     // Compare tail latency at equal request rates.
     for (system, capacity) in [
-        ("etcd's", mean(&many, |round| round.theirs.ops_per_s)),
-        ("tinykv's", mean(&many, |round| round.ours.ops_per_s)),
+        ("etcd", mean(&many, |round| round.theirs.ops_per_s)),
+        ("tinykv", mean(&many, |round| round.ours.ops_per_s)),
     ] {
         let at_rate = puts(&format!("--clients 64 --rate {:.0}", capacity / 2.0)).await?;
-        let what = format!("puts at half of {system} capacity: p99 relative to etcd");
+        let what = format!("puts at half of {system}'s capacity: p99 relative to etcd");
         let p99 = |stats: fn(&Round) -> &WindowStats| {
             mean(&at_rate, |round| stats(round).p99_us as f64) / 1e3
         };
@@ -125,8 +126,11 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
         let theirs = p99(|round| &round.theirs);
         let note =
             format!("at {:.0} ops/s: tinykv {ours:.1} ms, etcd {theirs:.1} ms", capacity / 2.0);
+        let name = format!("puts.p99_ratio_at_half_of_{system}");
         let ratio = or_nan(at_rate.p99_ratio_median);
-        gates.push(Gate::new("G10", what, Threshold::AtMost(0.5), ratio).with_note(note));
+        gates.push(
+            Gate::new("G10", what, Threshold::AtMost(0.5), ratio).named(&name).with_note(note),
+        );
     }
     Ok(gates)
 }
@@ -188,11 +192,16 @@ pub(super) async fn idle(args: &GatesArgs) -> Measured {
     let target = open_cluster(&load, &cluster.endpoints()).await?;
     unless_signalled(target.load(load.seed)).await?;
     drop(target);
-    let start = restart(&mut cluster, &load, &format!("{regions} regions")).await?;
+    let start = restart(&mut cluster, &load, &format!("{regions} regions"))
+        .await?
+        .named("idle.first_read_s");
     let what = format!("{regions} idle regions: % of one CPU, all stores combined");
     Ok(vec![
-        Gate::new("G17", what, Threshold::AtMost(5.0), cpu).with_note(note),
-        Gate::new("G18", "idle regions: KiB of memory per replica", Threshold::AtMost(4.0), kib),
+        Gate::new("G17", what, Threshold::AtMost(5.0), cpu)
+            .named("idle.cpu_percent")
+            .with_note(note),
+        Gate::new("G18", "idle regions: KiB of memory per replica", Threshold::AtMost(4.0), kib)
+            .named("idle.kib_per_replica"),
         start,
     ])
 }
@@ -251,8 +260,8 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
     };
     Ok(vec![
         speed("G27", "unthrottled replica move: MB/s", Threshold::AtLeast(150.0), &unlimited),
-        latency("G27", "replica move", Threshold::AtMost(3.0), &limited),
-        speed("", "replica move: MB/s", Threshold::None, &limited),
+        latency("G27", "replica move", Threshold::AtMost(3.0), &limited).named("replica.p99_ratio"),
+        speed("", "replica move: MB/s", Threshold::None, &limited).named("replica.mb_per_s"),
         latency("", "unthrottled move", Threshold::None, &unlimited),
         Gate::new("", "disk bandwidth for a large write: MB/s", Threshold::None, disk.mb_per_s),
         Gate::new(
@@ -401,12 +410,15 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let report = measure_neighbors(&neighbors_args, &cluster.endpoints()).await?;
 
     let p99 = |what: &str, disturbance: &Disturbance| {
+        let name = format!("neighbors.{what}_p99_ms");
         let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
         let ms = |stats: &WindowStats| stats.p99_us as f64 / 1e3;
         let disturbed = ms(&disturbance.disturbed);
         let baseline = ms(&disturbance.quiet);
         let note = format!("{disturbed:.1} ms vs {baseline:.1} ms baseline");
-        Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio).with_note(note)
+        Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio)
+            .with_figure(&name, disturbed)
+            .with_note(note)
     };
 
     let peak = report.peak_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20));
@@ -422,6 +434,8 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
         p99("gets", &report.gets),
         p99("puts", &report.puts),
         Gate::new("", "64 noisy neighbors: peak store memory in MiB", threshold, or_nan(peak))
+            .named("neighbors.peak_mib")
+            .with_failures((report.survived != Some(true)).into())
             .with_note(survived.to_owned()),
         grows("10x larger request: worst latency ratio", slowest, time),
         grows("10x larger request: worst memory ratio", largest, memory),
@@ -515,14 +529,18 @@ pub(super) fn throughput_gate(
 ) -> Gate {
     let ours = mean(comparison, |round| round.ours.ops_per_s);
     let note = format!("{}; {ours:.0} ops/s", spread(comparison, |round| round.ratio));
-    Gate::new(gate, what, threshold, or_nan(comparison.ratio_median)).with_note(note)
+    Gate::new(gate, what, threshold, or_nan(comparison.ratio_median))
+        .with_failures(comparison.errors)
+        .with_note(note)
 }
 
 /// Builds a gate from a comparison's median ratio of server CPU time per request.
 fn cpu_gate(gate: &'static str, what: &str, threshold: Threshold, comparison: &Comparison) -> Gate {
     let ours = mean(comparison, |round| or_nan(round.ours.server_cpu_us_per_op));
     let note = format!("{}; {ours:.0} µs", spread(comparison, |round| round.cpu_ratio));
-    Gate::new(gate, what, threshold, or_nan(comparison.cpu_ratio_median)).with_note(note)
+    Gate::new(gate, what, threshold, or_nan(comparison.cpu_ratio_median))
+        .with_failures(comparison.errors)
+        .with_note(note)
 }
 
 /// Formats the range of the per-round ratios, followed by the error count if any request failed.

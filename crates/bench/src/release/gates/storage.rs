@@ -94,20 +94,28 @@ async fn measure(args: &GatesArgs, cluster: &Cluster) -> Measured {
 
     Ok(vec![
         at_most("load: bytes written per byte loaded", 2.8, load.written_mib / mib(keys))
+            .named("storage.load_amplification")
+            .with_figure("storage.load_per_s", keys as f64 / load.seconds)
             .with_note(load.note),
-        Gate::new("", "load: disk usage relative to live data", Threshold::None, load_disk),
+        Gate::new("", "load: disk usage relative to live data", Threshold::None, load_disk)
+            .named("storage.load_disk_ratio"),
         at_most(
             "overwrite: bytes written per byte overwritten",
             6.0,
             overwrite.written_mib / mib(overwrites),
         )
+        .named("storage.overwrite_amplification")
+        .with_figure("storage.overwrite_per_s", overwrites as f64 / overwrite.seconds)
         .with_note(overwrite.note),
-        at_most("overwrite: disk usage relative to live data", 1.4, overwrite.disk_mib / mib(keys)),
+        at_most("overwrite: disk usage relative to live data", 1.4, overwrite.disk_mib / mib(keys))
+            .named("storage.overwrite_disk_ratio"),
         at_most("delete all: MiB written", 200.0, delete.written_mib).with_note(delete.note),
-        at_most("delete all: disk usage in MiB", 300.0, delete.disk_mib),
+        at_most("delete all: disk usage in MiB", 300.0, delete.disk_mib)
+            .named("storage.deleted_disk_mib"),
         at_most("delete all: scan latency relative to a scan of live keys", 1.0, scan_ratio)
             .with_note(format!("{:.1} ms vs {:.1} ms", empty_scan * 1e3, live_scan * 1e3)),
-        at_most("peak resident memory in MiB", MEMORY_LIMIT_MIB.into(), peak_mib),
+        at_most("peak resident memory in MiB", MEMORY_LIMIT_MIB.into(), peak_mib)
+            .named("storage.peak_mib"),
     ])
 }
 
@@ -117,6 +125,8 @@ struct Phase {
     written_mib: f64,
     /// The size of the store's data directory at the end.
     disk_mib: f64,
+    /// The duration of the work, without the idle time.
+    seconds: f64,
     /// A summary of the phase's speed.
     note: String,
 }
@@ -130,13 +140,17 @@ impl Phase {
     ) -> Result<Phase, Error> {
         let pids = cluster.store_pids();
         let before = process::usage(&pids);
+        let start = clock::now();
         let note = work.await?;
+        let seconds = (clock::now() - start).as_secs_f64();
+
         tokio::time::sleep(idle).await;
         let usage = ResourceUsage::between(before, process::usage(&pids));
         let written = usage.and_then(|usage| usage.written_bytes);
         Ok(Phase {
             written_mib: written.map_or(f64::NAN, |bytes| bytes as f64 / MIB),
             disk_mib: cluster.disk_bytes("store-1") as f64 / MIB,
+            seconds,
             note,
         })
     }

@@ -71,13 +71,15 @@ async fn measure(args: &GatesArgs) -> Measured {
     };
     let peak_mib = process::peak_bytes(&pids).map(|bytes| (bytes >> 20) as f64);
     Ok(vec![
-        gate("scheduler's peak memory in MiB", Threshold::AtMost(768.0), peak_mib),
+        gate("scheduler's peak memory in MiB", Threshold::AtMost(768.0), peak_mib)
+            .named("watchers.peak_mib"),
         gate(
             "scheduler's idle cores",
             Threshold::None,
             idle_cpu.map(|cpu| cpu.div_duration_f64(args.seconds)),
         ),
-        gate("commit to last watcher in ms", Threshold::None, Some(ms(&slowest))),
+        gate("commit to last watcher in ms", Threshold::None, Some(ms(&slowest)))
+            .named("watchers.last_ms"),
         gate("timestamp p99 in ms", Threshold::None, waits.get(waits.len() * 99 / 100).map(ms)),
     ])
 }
