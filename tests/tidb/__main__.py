@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import difflib
 import os
+import random
 import re
 import shutil
 import signal
@@ -94,6 +95,8 @@ def parse_arguments() -> argparse.Namespace:
         "--suites", nargs="+", choices=SUITES, help="by default all, or integration with --files"
     )
     parser.add_argument("--files", nargs="+", help="integration files, such as 'expression/*'")
+    parser.add_argument("--sample", type=int, default=sys.maxsize, help="run only so many files")
+    parser.add_argument("--seed", type=int, default=1, help="selects the sample")
     parser.add_argument("--queries", type=int, default=2000, help="for each of two sql-diff runs")
     parser.add_argument("--rows", type=int, default=50_000, help="for each of Lightning's tables")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
@@ -102,8 +105,8 @@ def parse_arguments() -> argparse.Namespace:
     args.suites = list(dict.fromkeys(args.suites or (["integration"] if args.files else SUITES)))
     if args.files and "integration" not in args.suites:
         parser.error("--files has no effect: add integration to --suites")
-    if min(args.queries, args.rows) < 1:
-        parser.error("--queries and --rows must be positive")
+    if min(args.queries, args.rows, args.sample) < 1:
+        parser.error("--queries, --rows and --sample must be positive")
 
     binaries = ["tidb-server", *(name for suite in args.suites for name in SUITES[suite])]
     needed = ["mysql", "unshare", "ip", args.tinykv, *(args.binaries / name for name in binaries)]
@@ -117,7 +120,8 @@ def parse_arguments() -> argparse.Namespace:
         if not (found := list(tests.glob(f"./{pattern}.test"))):
             parser.error(f"no file matches {tests}/{pattern}.test")
         files.update(found)
-    args.files = [str(file.relative_to(tests).with_suffix("")) for file in sorted(files)]
+    sample = random.Random(args.seed).sample(sorted(files), min(args.sample, len(files)))
+    args.files = [str(file.relative_to(tests).with_suffix("")) for file in sorted(sample)]
     return args
 
 

@@ -41,7 +41,7 @@ const CLIENTS: [Client; 2] = [
     Client { name: "tikv-client-java", build: java, run_examples: java_examples },
 ];
 
-/// Runs the bank test against the default release build.
+/// Runs the bank test.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     lint_go(&root.join("tests/clients"))?;

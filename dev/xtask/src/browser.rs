@@ -14,7 +14,7 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Runs the browser test against the default release build.
+/// Runs the browser test.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let passed = node_test(root, &install(root)?.join("dashboard.test.js"))?;
     Ok(Executed::new(passed, "stages in a browser"))

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use anyhow::{bail, ensure};
 
 use crate::{
-    programs::{self, BUILD_TIMEOUT, Engine},
+    cluster::Cluster,
+    programs::{self, BUILD_TIMEOUT, Engine, Profile},
     run::{Command, Executed, cargo, stream, stream_all, tests_passed, with_timeout},
     tidy,
 };
@@ -118,9 +119,9 @@ fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Execute
 /// Lints the `rocksdb` feature, and runs the engine conformance tests and the fsync failure tests on
 /// RocksDB.
 pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
-    // Use the release profile, because RocksDB is only compiled there.
+    // Share RocksDB's build with the binary of the fault suites.
     let mut clippy = cargo(root, BUILD_TIMEOUT);
-    clippy.args(["clippy", "--release", "--all-targets", "--features", "rocksdb"]);
+    clippy.args(["clippy", "--profile=quick", "--all-targets", "--features", "rocksdb"]);
     clippy.args(["-p", "engine", "-p", "storage", "-p", "config", "--", "-D", "warnings"]);
     stream(&mut clippy)?;
 
@@ -130,7 +131,7 @@ pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
     let mut on_rocksdb = 0;
     for tests in [contract, store] {
         let mut command = cargo(root, BUILD_TIMEOUT);
-        command.args(["test", "--release"]).args(tests);
+        command.args(["test", "--profile=quick"]).args(tests);
         let output = stream(&mut command)?;
         let is_on_rocksdb = |line: &&str| line.contains("rocksdb") && line.ends_with("... ok");
         let found = output.lines().filter(is_on_rocksdb).count();
@@ -158,13 +159,22 @@ pub(crate) fn raft_interop(root: &Path, seeds: u64) -> anyhow::Result<Executed> 
     Ok(Executed::new(passed, format!("tests with raft-rs, {seeds} seeds")))
 }
 
-/// Builds the default release binary.
-pub(crate) fn release(root: &Path) -> anyhow::Result<Executed> {
+/// Builds tinykv with `profile`, and writes and reads a key on its `dev` cluster.
+pub(crate) fn binary(root: &Path, profile: Profile) -> anyhow::Result<Executed> {
     if let Some(binary) = programs::given(programs::TINYKV_VARIABLE)? {
         return Ok(Executed::skipped(format!("{} replaces the build", binary.display())));
     }
-    programs::build_tinykv(root, Engine::Default)?;
-    Ok(Executed::new(1, "release build"))
+
+    let binary = programs::build_with(root, profile, Engine::Default)?;
+    let cluster = Cluster::start(&binary, &[])?;
+    let tinykv = |arguments: &[&str]| {
+        let mut command = with_timeout(Duration::from_mins(2), &binary);
+        stream(command.args(arguments).args(["--endpoints", &cluster.scheduler()]))
+    };
+    tinykv(&["put", "--txn", "hello", "world"])?;
+    ensure!(tinykv(&["get", "hello"])? == "world\n", "the cluster returned a wrong value");
+    cluster.stop()?;
+    Ok(Executed::new(1, "binary that serves a transaction"))
 }
 
 #[cfg(test)]

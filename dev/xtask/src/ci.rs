@@ -1,21 +1,19 @@
-//! `cargo xtask ci`: runs the mandatory suites, and then optional suites until the time is up.
+//! `cargo xtask ci`: runs the mandatory suites and one rotating suite. With `--minutes`, further
+//! optional suites follow until the time is up.
 //!
 //! The git tree hash selects the seeds and the order of the optional suites, so each change is
 //! tested differently, and a run can be repeated. A skip is counted, but does not fail the run.
 
-use std::{path::Path, sync::mpsc, thread, time::Duration};
+use std::{path::Path, sync::Mutex, time::Duration};
 
-use anyhow::{Context, anyhow};
 use clap::Args;
 
 use crate::{
-    programs::Harness,
-    run::{now, seed},
-    suites::{self, Budget, Outcome, SUITES, Suite, Summary, TEST, Trigger},
+    git,
+    programs::Profile,
+    run::now,
+    suites::{self, Outcome, SUITES, Suite, Summary, TEST, Trigger},
 };
-
-/// The time limit for a simulation. A slow machine reports its remaining seeds as skipped.
-const SEEDS_MINUTES: f64 = 4.0;
 
 /// Arguments of `cargo xtask ci`.
 #[derive(Debug, Args)]
@@ -23,7 +21,7 @@ pub(crate) struct CiArgs {
     /// Skip `cargo test --workspace`, for example because it has already been run.
     #[arg(long)]
     no_test: bool,
-    /// Run only this suite. The time limit does not apply. May be repeated.
+    /// Run only this suite. May be repeated.
     #[arg(long, value_name = "SUITE")]
     only: Vec<String>,
     /// List the suites, showing how long each one takes, when it runs and what it does.
@@ -32,10 +30,15 @@ pub(crate) struct CiArgs {
     /// Continue after a suite fails.
     #[arg(long)]
     keep_going: bool,
-    /// The time limit for the whole run, in minutes. An optional suite is omitted if it is not
-    /// expected to finish within the limit. Mandatory suites always run.
-    #[arg(long, value_name = "N", default_value_t = 55)]
-    minutes: u64,
+    /// Also run each optional suite that is expected to finish within this time from the start.
+    #[arg(long, value_name = "N", conflicts_with = "only")]
+    minutes: Option<u64>,
+    /// Test release builds instead of the `quick` binary.
+    #[arg(long)]
+    release: bool,
+    /// Select the seeds and the rotating suite with this number [default: from the git tree].
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
 }
 
 /// Runs the suites selected by `args`.
@@ -48,118 +51,54 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let mut run =
-        Run { root, keep_going: args.keep_going, begin: now(), summary: Summary::default() };
-    if args.only.is_empty() {
-        let mandatory = SUITES
-            .iter()
-            .filter(|suite| matches!(suite.trigger, Trigger::Always | Trigger::Background));
-        run.all(mandatory.filter(|suite| !(args.no_test && suite.name == TEST)))?;
-        run.optional(Duration::from_mins(args.minutes));
-    } else {
-        run.all(suites::named(&args.only)?.into_iter())?;
+    let profile = if args.release { Profile::Release } else { Profile::Quick };
+    profile.select();
+    let seed = args.seed.unwrap_or_else(|| git::seed(root));
+    let (mut chosen, optional) = plan(seed);
+    chosen.retain(|suite| !(args.no_test && suite.name == TEST));
+    if !args.only.is_empty() {
+        chosen = suites::named(&args.only)?;
     }
 
-    println!("\n{}", run.summary);
-    run.summary.check_failures()
-}
+    let begin = now();
+    let summary = Mutex::new(Summary::default());
+    let summary = || summary.lock().expect("no suite runs under this lock");
+    let execute = |suite: &Suite| {
+        if args.keep_going || summary().check_failures().is_ok() {
+            let outcome = suite.execute(root, suite.budget(0.0, seed, seed));
+            summary().push(outcome);
+        }
+        Ok(())
+    };
+    suites::schedule(&chosen, execute)?;
 
-struct Run<'a> {
-    root: &'a Path,
-    keep_going: bool,
-    begin: Duration,
-    summary: Summary,
-}
-
-impl Run<'_> {
-    /// Returns true if a suite has failed and `--keep-going` is not set.
-    fn should_stop(&self) -> bool {
-        self.summary.check_failures().is_err() && !self.keep_going
-    }
-
-    /// Runs `suites` in order. A second thread runs the background suites, one at a time.
-    fn all(&mut self, suites: impl Iterator<Item = &'static Suite>) -> anyhow::Result<()> {
-        let root = self.root;
-        thread::scope(|scope| {
-            let (queue, queued) = mpsc::channel();
-            let background = scope.spawn(move || {
-                lower_priority();
-                queued.into_iter().map(|suite| execute(root, suite)).collect::<Vec<_>>()
-            });
-
-            for suite in suites {
-                if self.should_stop() {
-                    break;
-                }
-                if suite.trigger == Trigger::Background {
-                    queue.send(suite).ok().context("a background suite panicked")?;
-                } else {
-                    self.summary.push(execute(root, suite));
-                }
+    if let Some(minutes) = args.minutes {
+        for suite in optional {
+            let needed = suite.short.minutes;
+            if now() + Duration::from_mins(needed) < begin + Duration::from_mins(minutes) {
+                execute(suite)?;
+            } else {
+                summary().push(Outcome::omitted(suite.name, format!("needs about {needed} min")));
             }
-
-            drop(queue);
-            let outcomes = background.join().map_err(|_| anyhow!("a background suite panicked"))?;
-            for outcome in outcomes {
-                self.summary.push(outcome);
-            }
-            Ok(())
-        })
-    }
-
-    /// Runs the optional suites that fit in `limit`, which is the time limit for the whole CI run.
-    fn optional(&mut self, limit: Duration) {
-        let first = SUITES.iter().filter(|suite| suite.trigger == Trigger::First);
-        for suite in first.chain(rotation(seed(self.root))) {
-            if self.should_stop() {
-                break;
-            }
-
-            let remaining = limit.saturating_sub(now().saturating_sub(self.begin));
-            let spare = remaining.saturating_sub(Duration::from_mins(suite.short.minutes));
-            if spare.as_secs() == 0 {
-                let reason = format!(
-                    "needs about {} min, but only {} min remain",
-                    suite.short.minutes,
-                    remaining.as_secs() / 60
-                );
-                self.summary.push(Outcome::omitted(suite.name, reason));
-                continue;
-            }
-
-            self.summary.push(execute(self.root, suite));
         }
     }
+
+    println!("\n{}\nRepeat this run with `--seed {seed}`.", summary());
+    summary().check_failures()
 }
 
-/// Returns the rotating suites, starting at the one that the git tree hash `tree` selects.
-fn rotation(tree: u64) -> Vec<&'static Suite> {
-    let mut suites: Vec<&Suite> =
-        SUITES.iter().filter(|suite| suite.trigger == Trigger::Rotation).collect();
-    let first = tree % suites.len() as u64;
-    suites.rotate_left(first as usize);
-    suites
-}
+/// Returns the suites of every run with `seed`, and then the optional suites in their order.
+fn plan(seed: u64) -> (Vec<&'static Suite>, Vec<&'static Suite>) {
+    let with = |trigger| Vec::from_iter(SUITES.iter().filter(|suite| suite.trigger == trigger));
 
-fn execute(root: &Path, suite: &Suite) -> Outcome {
-    let budget = Budget {
-        amount: suite.short.amount,
-        minutes: Some(SEEDS_MINUTES),
-        // Drop the low 16 bits, so that `from + amount` cannot overflow.
-        from: seed(root) >> 16,
-        harness: Harness::Debug,
-    };
-    suite.execute(root, budget)
-}
+    let mut chosen = with(Trigger::Always);
+    let mut optional = with(Trigger::Rotation);
+    chosen.push(optional.remove(seed as usize % optional.len()));
 
-/// Gives the calling thread and its child processes the lowest CPU priority. Only Linux has a
-/// priority per thread.
-fn lower_priority() {
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::setpriority_process(None, 19)
-    {
-        println!("cannot lower the priority of the background suites: {error}");
-    }
+    optional.extend(with(Trigger::Nightly));
+    let first = seed as usize % optional.len();
+    optional.rotate_left(first);
+    (chosen, optional)
 }
 
 #[cfg(test)]
@@ -167,13 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rotating_suite_comes_first_for_some_tree() {
-        let long: Vec<&Suite> =
-            SUITES.iter().filter(|suite| suite.trigger == Trigger::Rotation).collect();
-        for (tree, suite) in (0..).zip(&long) {
-            let order = rotation(tree);
-            assert_eq!(order[0].name, suite.name);
-            assert_eq!(order.len(), long.len());
+    fn every_run_has_cluster_chaos_and_each_rotating_suite_gets_a_turn() {
+        let rotating = SUITES.iter().filter(|suite| suite.trigger == Trigger::Rotation);
+        for (seed, suite) in (0..).zip(rotating) {
+            let (chosen, optional) = plan(seed);
+            for name in ["quick", "chaos-cluster", "chaos-schedulers", suite.name] {
+                assert!(chosen.iter().any(|suite| suite.name == name), "{name}");
+                assert!(optional.iter().all(|suite| suite.name != name), "{name}");
+            }
         }
     }
 }

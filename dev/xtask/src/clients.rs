@@ -91,7 +91,7 @@ const WITH_TLS: (&str, &str) = (SCRIPTS[2].0, SCRIPTS[2].1);
 
 const RUN_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
-/// Runs the Rust and Python client tests against the default release build.
+/// Runs the Rust and Python client tests.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let cache = cache("clients")?;

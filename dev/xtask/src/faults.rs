@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
-    programs::{self, Engine, Harness},
-    run::{Executed, seed, stream, with_timeout},
+    programs::{self, Engine, Profile},
+    run::{Executed, stream, with_timeout},
     suites::Budget,
 };
 
@@ -52,10 +52,9 @@ pub(crate) fn store(
     engine: Engine,
     budget: Budget,
 ) -> anyhow::Result<Executed> {
-    let Budget { amount: rounds, harness, .. } = budget;
     let file_systems: &[&str] =
         if scenario == Scenario::DiskFull { &["ext4", "xfs"] } else { &["ext4"] };
-    let rounds = u32::try_from(rounds.div_ceil(file_systems.len() as u64))?;
+    let rounds = u32::try_from(budget.amount.div_ceil(file_systems.len() as u64))?;
     let limit = ROUND_TIMEOUT * rounds.max(5);
 
     let mut total = StoreReport::default();
@@ -73,7 +72,7 @@ pub(crate) fn store(
             arguments.push("--engine=rocksdb".to_owned());
         }
 
-        let report: StoreReport = chaos(root, engine, harness, &name, &arguments, limit)?;
+        let report: StoreReport = chaos(root, engine, budget.seed, &name, &arguments, limit)?;
         total.rounds_executed += report.rounds_executed;
         total.acknowledged_writes += report.acknowledged_writes;
         total.lost += report.lost;
@@ -107,14 +106,15 @@ struct ClusterReport {
 /// of all other faults from this number. With fewer kills, it would never kill all stores at once.
 pub(crate) const CLUSTER_KILLS_MIN: u64 = 8;
 
-/// Runs a cluster under load and injects every type of fault. `kills` is the number of store kills,
-/// and the other faults scale with that number. Fails if any fault type was neither injected nor
-/// reported as skipped.
-pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
+/// Runs a cluster under load and injects every type of fault. The budget sets the number of store
+/// kills, and the other faults scale with that number. Fails if any fault type was neither
+/// injected nor reported as skipped.
+pub(crate) fn cluster(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    let kills = budget.amount;
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}")];
     let report: ClusterReport =
-        chaos(root, Engine::Default, harness, "cluster", &arguments, limit)?;
+        chaos(root, Engine::Default, budget.seed, "cluster", &arguments, limit)?;
 
     let missing: Vec<_> = report
         .nemeses
@@ -158,23 +158,18 @@ struct SchedulerReport {
 }
 
 /// The limit on p99 TSO downtime after the scheduler leader fails, in milliseconds. The limit
-/// assumes that nothing else is running on the machine. It is enforced only with the release build
-/// of the `chaos` harness.
+/// assumes that nothing else is running on the machine. It is enforced only with release builds.
 const PAUSE_P99_MAX_MS: u64 = 3000;
 
-/// Tests scheduler failover with three scheduler members. Injects `losses` faults into the
-/// scheduler leader, one every `interval`. Then replaces all scheduler members and decommissions a
-/// store.
-pub(crate) fn schedulers(
-    root: &Path,
-    harness: Harness,
-    losses: u64,
-    interval: Duration,
-) -> anyhow::Result<Executed> {
+/// Tests scheduler failover with three scheduler members. Injects faults into the scheduler
+/// leader. Then replaces all scheduler members and decommissions a store.
+pub(crate) fn schedulers(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    let losses = budget.amount;
+    let interval = Duration::from_secs(if Profile::selected() == Profile::Quick { 6 } else { 20 });
     let limit = (ROUND_TIMEOUT + interval) * u32::try_from(losses)?.max(10);
     let arguments = [format!("--losses={losses}"), format!("--every={}", interval.as_secs())];
     let report: SchedulerReport =
-        chaos(root, Engine::Default, harness, "schedulers", &arguments, limit)?;
+        chaos(root, Engine::Default, budget.seed, "schedulers", &arguments, limit)?;
 
     ensure!(
         report.losses >= losses,
@@ -187,7 +182,7 @@ pub(crate) fn schedulers(
     ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
     let pause = format!("p50 {} ms, p99 {} ms", report.pause_p50_ms, report.pause_p99_ms);
     ensure!(
-        harness == Harness::Debug || report.pause_p99_ms < PAUSE_P99_MAX_MS,
+        Profile::selected() == Profile::Quick || report.pause_p99_ms < PAUSE_P99_MAX_MS,
         "the TSO was unavailable for too long: {pause}"
     );
 
@@ -201,18 +196,14 @@ pub(crate) fn schedulers(
 
 /// Tests rolling upgrades under load. Starts a cluster on the release `commit`, upgrades it to
 /// the current build, downgrades it, and upgrades it again. Then injects faults into the upgraded
-/// cluster. `kills` is the number of store kills among these faults.
-pub(crate) fn upgrade(
-    root: &Path,
-    harness: Harness,
-    commit: &str,
-    kills: u64,
-) -> anyhow::Result<Executed> {
+/// cluster. The budget sets the number of store kills among these faults.
+pub(crate) fn upgrade(root: &Path, commit: &str, budget: Budget) -> anyhow::Result<Executed> {
+    let kills = budget.amount;
     let older = programs::release(root, commit)?;
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}"), format!("--older={}", older.display())];
     let report: ClusterReport =
-        chaos(root, Engine::Default, harness, "upgrade", &arguments, limit)?;
+        chaos(root, Engine::Default, budget.seed, "upgrade", &arguments, limit)?;
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(count("raise-level") > 0, "the feature level was not raised");
 
@@ -249,10 +240,10 @@ const MERGE_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Empties many regions of a cluster under load. They must merge into a handful in time, and no
 /// request may fail.
-pub(crate) fn emptied_regions(root: &Path) -> anyhow::Result<Executed> {
+pub(crate) fn emptied_regions(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let arguments = [format!("--emptied-regions={EMPTIED_REGIONS}")];
     let report: EmptiedReport =
-        chaos(root, Engine::Default, Harness::Release, "emptied", &arguments, 6 * MERGE_TIME_MAX)?;
+        chaos(root, Engine::Default, budget.seed, "emptied", &arguments, 6 * MERGE_TIME_MAX)?;
     let elapsed = Duration::from_millis(report.merged_after_ms);
     ensure!(elapsed <= MERGE_TIME_MAX, "the merges took {elapsed:?}, more than {MERGE_TIME_MAX:?}");
     let description = format!(
@@ -275,12 +266,13 @@ struct SickStoresReport {
     skipped: Vec<String>,
 }
 
-/// Injects `faults` lasting faults into a cluster under load. Every region must keep serving.
-pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> {
+/// Injects lasting faults into a cluster under load. Every region must keep serving.
+pub(crate) fn sick_stores(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    let faults = budget.amount;
     let limit = 5 * ROUND_TIMEOUT * u32::try_from(faults)?.max(5);
     let arguments = [format!("--sick-stores={faults}")];
     let report: SickStoresReport =
-        chaos(root, Engine::Default, Harness::Release, "sick-stores", &arguments, limit)?;
+        chaos(root, Engine::Default, budget.seed, "sick-stores", &arguments, limit)?;
     let description = format!(
         "lasting faults, {} replica moves, {} writes acknowledged, {} \
          transactions committed",
@@ -289,12 +281,13 @@ pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> 
     Ok(Executed::new(report.rounds_executed, description).with_skips(&report.skipped))
 }
 
-/// Judges `tinykv status` for `rounds` minutes without faults, and then in as many long outages.
-pub(crate) fn health(root: &Path, rounds: u64) -> anyhow::Result<Executed> {
+/// Judges `tinykv status` for some minutes without faults, and then in as many long outages.
+pub(crate) fn health(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    let rounds = budget.amount;
     let limit = 5 * ROUND_TIMEOUT * u32::try_from(rounds)?.max(2);
     let arguments = [format!("--fault-free={rounds}"), format!("--outages={rounds}")];
     let report: ClusterReport =
-        chaos(root, Engine::Default, Harness::Release, "health", &arguments, limit)?;
+        chaos(root, Engine::Default, budget.seed, "health", &arguments, limit)?;
     Ok(Executed::new(report.nemeses.get("outage").copied().unwrap_or(0), "outages")
         .with_skips(&report.skipped))
 }
@@ -306,29 +299,29 @@ struct DrillsReport {
 }
 
 /// Carries out the manual's recovery procedures, also from damaged states and with interruptions.
-pub(crate) fn drills(root: &Path) -> anyhow::Result<Executed> {
+pub(crate) fn drills(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let arguments = ["--drills".to_owned()];
     let report: DrillsReport =
-        chaos(root, Engine::Default, Harness::Release, "drills", &arguments, 60 * ROUND_TIMEOUT)?;
+        chaos(root, Engine::Default, budget.seed, "drills", &arguments, 60 * ROUND_TIMEOUT)?;
     let objections = report.passed.values().filter(|outcome| *outcome != "completed").count();
     let description = format!("drills, {objections} with a rejected command or a warning");
     Ok(Executed::new(report.passed.len() as u64, description))
 }
 
-/// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.
+/// Runs the `chaos` binary against tinykv, and returns its JSON report.
 fn chaos<R: DeserializeOwned>(
     root: &Path,
     engine: Engine,
-    harness: Harness,
+    seed: u64,
     name: &str,
     arguments: &[String],
     limit: Duration,
 ) -> anyhow::Result<R> {
     let binary = programs::build_tinykv(root, engine)?;
-    let harness = programs::harness(root, harness)?.join("chaos");
+    let harness = programs::harness(root)?.join("chaos");
     let report_file = programs::target_dir(root)?.join("xtask").join(format!("chaos-{name}.json"));
     let mut command = with_timeout(limit, harness);
-    command.args(arguments).arg("--seed").arg(seed(root).to_string());
+    command.args(arguments).arg("--seed").arg(seed.to_string());
     command.arg("--binary").arg(binary).arg("--report-file").arg(&report_file);
     // Remove the previous report, so that it cannot be mistaken for the result of this run.
     let _ = fs::remove_file(&report_file);

@@ -26,7 +26,11 @@ use self::{
     results::Results,
     tools::Tools,
 };
-use crate::{git, programs, run::Executed};
+use crate::{
+    git,
+    programs::{self, Profile},
+    run::Executed,
+};
 
 /// The published results, relative to the workspace root.
 const RESULTS: &str = "docs/reference/figures.json";
@@ -145,6 +149,7 @@ fn for_each(
 
 /// Returns the commit whose release build the benchmarks will measure.
 fn measured_commit(root: &Path) -> anyhow::Result<String> {
+    ensure!(Profile::selected() == Profile::Release, "the benchmarks need --release");
     ensure!(
         programs::given(programs::TINYKV_VARIABLE)?.is_none(),
         "cannot publish figures of the binary in {}; unset it, or use --trial",

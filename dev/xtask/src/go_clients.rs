@@ -29,7 +29,7 @@ const PIPELINED_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 /// The time limit for one run of `tikvproxy`, which normally takes a second.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Runs the programs against the default release build.
+/// Runs the programs.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let etcd = run_script(root, "etcd_failover.py", &binary, &[build(root, "etcd")?])?;

@@ -1,7 +1,7 @@
 //! Development tasks, run with `cargo xtask`.
 //!
 //! - `ci` runs the checks that every change must pass.
-//! - `campaign` is the pre-release soak run of all test suites.
+//! - `release-run` runs all suites before a release, and records their results.
 //! - `tidy` checks repository conventions that the compiler does not.
 //! - `clients` runs third-party TiKV clients against tinykv.
 //! - `figures` runs the benchmarks, and generates the manual's tables from the results.
@@ -13,7 +13,6 @@
 
 mod bank;
 mod browser;
-mod campaign;
 mod checks;
 mod ci;
 mod clients;
@@ -31,6 +30,7 @@ mod macos;
 mod package;
 mod programs;
 mod public_api;
+mod release_run;
 mod releases;
 mod run;
 mod simulator;
@@ -53,8 +53,9 @@ struct Cli {
 enum Command {
     /// Run the checks that every change must pass.
     Ci(ci::CiArgs),
-    /// Run all test suites at full length, and fail if one is skipped.
-    Campaign(campaign::CampaignArgs),
+    /// Run all suites on release builds, and record their results. Fails if one is skipped.
+    #[command(alias = "campaign")]
+    ReleaseRun(release_run::ReleaseRunArgs),
     /// Check repository conventions, for example that crate dependencies and on-disk formats match
     /// the documentation.
     Tidy,
@@ -71,7 +72,7 @@ fn main() -> ExitCode {
     let root = root();
     let result = match Cli::parse().command {
         Command::Ci(args) => ci::run(&root, &args),
-        Command::Campaign(args) => campaign::run(&root, &args),
+        Command::ReleaseRun(args) => release_run::run(&root, &args),
         Command::Tidy => tidy::run(&root).map(|executed| println!("{executed}")),
         Command::Figures(args) => figures::run(&root, &args),
         Command::Package(args) => package::run(&root, &args),

@@ -1,12 +1,13 @@
 //! Builds the binaries that the test steps run.
 //!
-//! Short test runs use debug builds of the simulator and the chaos harness, because `cargo test`
-//! has already compiled them. Long test runs use release builds, which take longer to compile but
-//! run faster. RocksDB is only compiled in the release profile.
+//! A run selects one [`Profile`], and builds each binary once. A later suite therefore never waits
+//! for the build directory, which a background suite may have locked.
 
 use std::{
+    collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
+    sync::{Mutex, OnceLock},
     time::Duration,
 };
 
@@ -39,20 +40,40 @@ impl Engine {
     }
 }
 
-/// The build profile of the simulator and the chaos harness.
+/// The builds that the suites run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Harness {
-    /// The debug build that `cargo test` also produces, with debug assertions enabled.
-    Debug,
-    /// An optimised release build.
+pub(crate) enum Profile {
+    /// The README's `quick` binary, with the simulator and the chaos harness of `cargo test`.
+    Quick,
+    /// Release builds of everything. Only these are held to limits on speed.
     Release,
 }
 
-/// The environment variable that names a binary to test instead of the default release build.
+static SELECTED: OnceLock<Profile> = OnceLock::new();
+
+impl Profile {
+    /// Makes this the profile of all suites. The default is [`Profile::Release`].
+    pub(crate) fn select(self) {
+        SELECTED.set(self).expect("the profile should be selected before the first build");
+    }
+
+    pub(crate) fn selected() -> Profile {
+        *SELECTED.get_or_init(|| Profile::Release)
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Profile::Quick => "quick",
+            Profile::Release => "release",
+        }
+    }
+}
+
+/// The environment variable that names a binary to test instead of a new build.
 pub(crate) const TINYKV_VARIABLE: &str = "XTASK_TINYKV";
 
 /// The environment variable that names a directory with prebuilt `sim` and `chaos` binaries.
-const HARNESS_VARIABLE: &str = "XTASK_HARNESS_DIR";
+pub(crate) const HARNESS_VARIABLE: &str = "XTASK_HARNESS_DIR";
 
 /// Returns the absolute form of the path in an environment variable, if the variable is set.
 pub(crate) fn given(variable: &str) -> anyhow::Result<Option<PathBuf>> {
@@ -65,31 +86,54 @@ pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(dependencies::metadata(root)?.target_directory)
 }
 
-/// Builds `tinykv` in the release profile if it is out of date, and returns its path.
+/// Returns the path of the `tinykv` binary under test.
 pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
-    if engine == Engine::Default
-        && let Some(binary) = given(TINYKV_VARIABLE)?
-    {
-        return Ok(binary);
+    match (engine, given(TINYKV_VARIABLE)?) {
+        (Engine::Default, Some(binary)) => Ok(binary),
+        (Engine::Default, None) => build_with(root, Profile::selected(), engine),
+        // No package has RocksDB, and its suites judge no speed, so they need no second release build.
+        (Engine::RocksDb, _) => build_with(root, Profile::Quick, engine),
     }
+}
 
+/// Builds `tinykv` with `profile`, and returns its path.
+pub(crate) fn build_with(root: &Path, profile: Profile, engine: Engine) -> anyhow::Result<PathBuf> {
     let mut command = cargo(root, BUILD_TIMEOUT);
-    command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv"]);
+    command.args(["build", "--profile", profile.name(), "-p", "tinykv", "--bin", "tinykv"]);
     if engine == Engine::RocksDb {
         command.args(["--features", "rocksdb"]);
     }
-    stream(&mut command)?;
-    let built = target_dir(root)?.join("release/tinykv");
-    match engine {
-        Engine::Default => Ok(built),
-        Engine::RocksDb => {
-            // Copy the binary to a separate path, because the next build without RocksDB would
-            // overwrite the original.
-            let kept = built.with_file_name("tinykv-rocksdb");
-            fs::copy(&built, &kept).with_context(|| format!("cannot write {}", kept.display()))?;
-            Ok(kept)
-        }
+
+    let output = target_dir(root)?.join(profile.name());
+    Ok(build_once(&mut command, &output, engine.name(), &["tinykv"])?.join("tinykv"))
+}
+
+/// Runs a build, unless this process has done so before. Returns a directory with links to the
+/// `binaries` in `output`, where a build with other features would replace them.
+fn build_once(
+    command: &mut Command,
+    output: &Path,
+    variant: &str,
+    binaries: &[&str],
+) -> anyhow::Result<PathBuf> {
+    static BUILT: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+    let dir = output.join("tested").join(variant);
+    let mut built = BUILT.lock().expect("a build should not panic");
+    if built.contains(&dir) {
+        return Ok(dir);
     }
+
+    stream(command)?;
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    fs::create_dir_all(&dir)?;
+    for name in binaries {
+        fs::hard_link(output.join(name), dir.join(name))?;
+    }
+    built.insert(dir.clone());
+    Ok(dir)
 }
 
 /// The file name of the Python client's native module in a build directory.
@@ -97,10 +141,12 @@ pub(crate) const PYTHON_MODULE: &str = "libtinykv_python.so";
 
 /// Builds the native module of the Python client, and returns its path.
 pub(crate) fn build_python_module(root: &Path) -> anyhow::Result<PathBuf> {
-    // With `tinykv`, the dependencies have the features of the release build, and are reused.
+    // With `tinykv`, the dependencies have the features of the binary's build, and are reused.
+    let profile = Profile::selected().name();
     let mut command = cargo(root, BUILD_TIMEOUT);
-    stream(with_python_module(command.args(["build", "--release", "--lib", "-p", "tinykv"])))?;
-    Ok(target_dir(root)?.join("release").join(PYTHON_MODULE))
+    command.args(["build", "--profile", profile, "--lib", "-p", "tinykv"]);
+    stream(with_python_module(&mut command))?;
+    Ok(target_dir(root)?.join(profile).join(PYTHON_MODULE))
 }
 
 /// Adds the native module to a cargo command. The stable ABI needs no interpreter at build time.
@@ -130,15 +176,27 @@ pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(&source)?;
     capture(with_timeout(BUILD_TIMEOUT, "tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
 
+    // The first releases have no quick profile.
+    let has_quick = fs::read_to_string(source.join("Cargo.toml"))?.contains("[profile.quick]");
+    let profile = if has_quick { "quick" } else { "release" };
     let target = source.join("target");
     let mut command = cargo(&source, BUILD_TIMEOUT);
-    command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
+    command.args([
+        "build",
+        "--profile",
+        profile,
+        "-p",
+        "tinykv",
+        "--bin",
+        "tinykv",
+        "--target-dir",
+    ]);
     stream(command.arg(&target))?;
 
     // Copy the binary to a temporary name and then rename it, so that an interrupted copy never
     // leaves a partial binary in the cache.
     let built = dir.join("tinykv.new");
-    fs::copy(target.join("release/tinykv"), &built)?;
+    fs::copy(target.join(profile).join("tinykv"), &built)?;
     fs::rename(&built, &kept)?;
     fs::remove_dir_all(&source)?;
     fs::remove_file(&archive)?;
@@ -146,25 +204,25 @@ pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Builds `sim` and `chaos` if they are out of date, and returns their directory.
-pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> {
+pub(crate) fn harness(root: &Path) -> anyhow::Result<PathBuf> {
     if let Some(dir) = given(HARNESS_VARIABLE)? {
         return Ok(dir);
     }
 
     let mut command = cargo(root, BUILD_TIMEOUT);
     command.arg("build");
-    let dir = match harness {
-        Harness::Debug => {
+    let dir = match Profile::selected() {
+        Profile::Quick => {
             // `--tests` makes Cargo enable the same features as `cargo test`, so the binaries that
             // `cargo test` built are reused.
+            command.arg("--profile=test");
             command.args(["--workspace", "--tests", "--bin", "sim", "--bin", "chaos"]);
             "debug"
         }
-        Harness::Release => {
+        Profile::Release => {
             command.args(["--release", "-p", "sim", "-p", "chaos"]);
             "release"
         }
     };
-    stream(&mut command)?;
-    Ok(target_dir(root)?.join(dir))
+    build_once(&mut command, &target_dir(root)?.join(dir), "harness", &["sim", "chaos"])
 }

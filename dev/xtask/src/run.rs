@@ -66,15 +66,6 @@ pub(crate) fn now() -> Duration {
     now.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Derives a random seed from the git tree hash of `HEAD`. The tree hash depends only on the
-/// committed file contents, so a local run on the same contents uses the same seed as CI.
-pub(crate) fn seed(root: &Path) -> u64 {
-    let mut command = with_timeout(Duration::from_secs(30), "git");
-    let tree =
-        capture(command.current_dir(root).args(["rev-parse", "HEAD^{tree}"])).unwrap_or_default();
-    tree.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
-}
-
 /// Creates and returns the directory `tinykv/{name}` in the user's cache directory.
 pub(crate) fn cache(name: &str) -> anyhow::Result<PathBuf> {
     let base = match std::env::var_os("XDG_CACHE_HOME") {

@@ -7,8 +7,8 @@ use anyhow::{bail, ensure};
 use serde::Deserialize;
 
 use crate::{
-    programs::{self, BUILD_TIMEOUT, Harness},
-    run::{Command, Executed, seed, stream, with_timeout},
+    programs,
+    run::{Command, Executed, stream, with_timeout},
     suites::Budget,
 };
 
@@ -33,9 +33,9 @@ pub(crate) enum World {
     Overload,
 }
 
-/// The base timeout for a simulator run. Longer runs get a multiple of this value. A run that
-/// exceeds its timeout is assumed to be stuck.
-const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// A simulator run that exceeds this timeout is assumed to be stuck. It is long, because the run may
+/// get only idle CPU time.
+const TIMEOUT: Duration = Duration::from_hours(8);
 
 /// The fields that xtask reads from the simulator's report.
 #[derive(Debug, Deserialize)]
@@ -52,13 +52,8 @@ struct MutantsReport {
     total: u64,
 }
 
-fn simulator(
-    root: &Path,
-    world: World,
-    harness: Harness,
-    limit: Duration,
-) -> anyhow::Result<Command> {
-    let mut command = with_timeout(limit, programs::harness(root, harness)?.join("sim"));
+fn simulator(root: &Path, world: World) -> anyhow::Result<Command> {
+    let mut command = with_timeout(TIMEOUT, programs::harness(root)?.join("sim"));
     command.args(match world {
         World::Group => None,
         World::Stores | World::StaleLeaders => Some("store"),
@@ -83,9 +78,7 @@ struct SchedulersReport {
 
 /// Benchmarks a scheduler leader failover in a large simulated cluster.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
-    // Use the long `BUILD_TIMEOUT`, because `bench-schedulers` first recompiles the simulator
-    // without coverage probes.
-    let mut command = simulator(root, World::Group, Harness::Release, BUILD_TIMEOUT)?;
+    let mut command = simulator(root, World::Group)?;
     command.args(["bench-schedulers", "-o", "json"]).current_dir(root);
     let report: SchedulersReport = serde_json::from_str(&stream(&mut command)?)?;
     let description = format!(
@@ -98,20 +91,12 @@ pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
 
 /// Runs the simulator once for each seed in `budget`, with all fault types enabled.
 pub(crate) fn seeds(root: &Path, world: World, budget: Budget) -> anyhow::Result<Executed> {
-    let harness = budget.harness;
-    let minutes = budget.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes));
-    let by_count = if harness == Harness::Release { 24 * TIMEOUT } else { TIMEOUT };
-    let limit = minutes.map_or(by_count, |minutes| minutes + TIMEOUT);
-
-    let mut command = simulator(root, world, harness, limit)?;
+    let mut command = simulator(root, world)?;
     let from = budget.from.to_string();
     let count = budget.amount.to_string();
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
     if world == World::StaleLeaders {
         command.arg("--stale-leaders");
-    }
-    if let Some(minutes) = budget.minutes {
-        command.args(["--minutes", &minutes.to_string()]);
     }
 
     let report: SeedsReport = serde_json::from_str(&stream(&mut command)?)?;
@@ -125,24 +110,21 @@ pub(crate) fn seeds(root: &Path, world: World, budget: Budget) -> anyhow::Result
         "seeds starting at {from}, {:.1} simulated hours, no violations",
         report.virtual_hours
     );
-    let missed = budget.amount.saturating_sub(report.seeds);
-    // A release run has a time limit only if the user asked for fewer seeds with `--minutes`.
-    let skipped = (missed > 0 && harness == Harness::Debug)
-        .then(|| format!("{missed} seeds did not run before the time limit"));
-    Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
+    ensure!(report.seeds == budget.amount, "only {} of {count} seeds ran", report.seeds);
+    Ok(Executed::new(report.seeds, description))
 }
 
 /// Checks that the simulator catches mutants (deliberate bugs). The mutants are enabled one at a
 /// time. A mutant counts as caught if some seed fails with the mutant enabled and passes with it
 /// disabled.
 ///
-/// If `sample` is `Some(n)`, only `n` mutants are tested. They are chosen from the git tree hash of
-/// `HEAD`.
-pub(crate) fn mutants(root: &Path, world: World, sample: Option<u64>) -> anyhow::Result<Executed> {
-    let mut command = simulator(root, world, Harness::Release, 6 * TIMEOUT)?;
+/// Below its full length, the suite tests a sample of the mutants, which the seed selects.
+pub(crate) fn mutants(root: &Path, world: World, budget: Budget) -> anyhow::Result<Executed> {
+    let sample = (!budget.is_full).then_some(budget.amount);
+    let mut command = simulator(root, world)?;
     command.args(["mutants", "-o", "json"]);
     if let Some(count) = sample {
-        let first = (seed(root) >> 16).to_string();
+        let first = budget.seed.to_string();
         command.args(["--first", &first, "--count", &count.to_string()]);
     }
     let report: MutantsReport = serde_json::from_str(&stream(&mut command)?)?;

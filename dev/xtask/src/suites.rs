@@ -7,19 +7,17 @@ mod prerequisite;
 mod summary;
 mod table;
 
-use std::path::Path;
+use std::{path::Path, thread};
 
 use anyhow::ensure;
+use serde::{Deserialize, Serialize};
 
 use self::prerequisite::Prerequisite;
 pub(crate) use self::{
     summary::{Outcome, Summary},
     table::{SUITES, TEST},
 };
-use crate::{
-    programs::Harness,
-    run::{Executed, now},
-};
+use crate::run::{Executed, now};
 
 /// A test suite.
 pub(crate) struct Suite {
@@ -28,8 +26,9 @@ pub(crate) struct Suite {
     pub description: &'static str,
     /// When CI runs the suite.
     pub trigger: Trigger,
-    /// The suite's length in CI. The duration of an optional suite includes the builds that no
-    /// mandatory suite needs, except for RocksDB's C++ code.
+    pub lane: Lane,
+    /// The suite's length in CI and in the shortest release run. The duration includes the suite's
+    /// own builds, except for those that CI or an earlier release run has cached.
     pub short: Length,
     /// The suite's length in a release run without a time limit.
     pub full: Length,
@@ -45,15 +44,25 @@ type Runner = fn(&Path, Budget) -> anyhow::Result<Executed>;
 pub(crate) enum Trigger {
     /// In every run.
     Always,
-    /// In every run, at a low priority and beside the suites that follow. The suite must only
-    /// compile. A suite that needs the same build directory waits for it.
-    Background,
-    /// If time remains, before the rotation.
-    First,
-    /// If time remains when the suite's turn comes.
+    /// When its turn comes. Every run has one of these suites, so each must be short.
     Rotation,
+    /// If the run has time to spare, as the nightly one does.
+    Nightly,
     /// Only with `--only`.
     Never,
+}
+
+/// How a suite shares the machine. A run starts the lanes in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// The quick checks, and the builds that later suites need.
+    Setup,
+    /// Suites with real clusters, which often wait for timers and disks.
+    Foreground,
+    /// Suites that only compute. They run beside the foreground, in its idle CPU time.
+    Background,
+    /// Suites that judge speed, or that leave no CPU time idle.
+    Alone,
 }
 
 /// The size of one run of a suite.
@@ -66,16 +75,16 @@ pub(crate) struct Length {
 }
 
 /// The parameters for one run of a suite.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Budget {
     /// The number of rounds, kills or seeds to run.
     pub amount: u64,
-    /// The time after which a simulation starts no new seed.
-    pub minutes: Option<f64>,
+    /// Whether `amount` is the suite's full length.
+    pub is_full: bool,
     /// The first simulator seed.
     pub from: u64,
-    /// CI uses the debug harnesses, and the release run uses the optimised ones.
-    pub harness: Harness,
+    /// The seed of the chaos harness, and of the samples of mutants and test files.
+    pub seed: u64,
 }
 
 impl Suite {
@@ -88,7 +97,8 @@ impl Suite {
         run: Runner,
     ) -> Suite {
         let length = Length { amount: 1, minutes };
-        Suite { name, description, trigger, short: length, full: length, needs: &[], run }
+        let lane = Lane::Foreground;
+        Suite { name, description, trigger, lane, short: length, full: length, needs: &[], run }
     }
 
     /// Sets the amount for CI, which is also the minimum for a release run, and the full length.
@@ -100,13 +110,20 @@ impl Suite {
         }
     }
 
+    const fn lane(self, lane: Lane) -> Suite {
+        Suite { lane, ..self }
+    }
+
     const fn needs(self, needs: &'static [Prerequisite]) -> Suite {
         Suite { needs, ..self }
     }
 
-    /// Returns true if the suite runs consecutive simulator seeds.
-    pub(crate) fn is_simulation(&self) -> bool {
-        self.name.starts_with("sim")
+    /// Returns the budget at a `scale` from 0, the shortest length, to 1, the full length.
+    pub(crate) fn budget(&self, scale: f64, from: u64, seed: u64) -> Budget {
+        assert!((0.0..=1.0).contains(&scale), "the scale {scale} is out of range");
+        let extra = (self.full.amount - self.short.amount) as f64 * scale;
+        let amount = self.short.amount + extra as u64;
+        Budget { amount, is_full: amount == self.full.amount, from, seed }
     }
 
     /// Returns the reason to skip the suite, if a prerequisite is missing. Builds nothing.
@@ -128,6 +145,35 @@ impl Suite {
         let outcome = Outcome::new(self.name, result, now().saturating_sub(begin));
         println!("=== {outcome}");
         outcome
+    }
+}
+
+/// Calls `run` for each suite in its [`Lane`]. An error ends the lane, and prevents the later lanes.
+pub(crate) fn schedule(
+    suites: &[&Suite],
+    run: impl Fn(&Suite) -> anyhow::Result<()> + Sync,
+) -> anyhow::Result<()> {
+    let run_lane =
+        |lane| suites.iter().copied().filter(|suite| suite.lane == lane).try_for_each(&run);
+
+    run_lane(Lane::Setup)?;
+    thread::scope(|scope| {
+        let background = scope.spawn(|| {
+            lower_priority();
+            run_lane(Lane::Background)
+        });
+        run_lane(Lane::Foreground).and(background.join().expect("a suite should not panic"))
+    })?;
+    run_lane(Lane::Alone)
+}
+
+/// Gives the calling thread and its child processes the lowest CPU priority. Only Linux has a
+/// priority per thread.
+fn lower_priority() {
+    if cfg!(target_os = "linux")
+        && let Err(error) = rustix::process::setpriority_process(None, 19)
+    {
+        println!("cannot lower the priority of the background suites: {error}");
     }
 }
 

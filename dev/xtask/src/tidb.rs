@@ -8,6 +8,7 @@ use crate::{
     clients::venv,
     programs::{self, Engine},
     run::{Executed, cache, stream, with_timeout},
+    suites::Budget,
 };
 
 /// The environment variable that names TiDB's source directory.
@@ -20,15 +21,20 @@ const PYMYSQL: &str = "PyMySQL==1.1.1";
 
 const TIMEOUT: Duration = Duration::from_hours(4);
 
-/// Runs all TiDB suites against the default release build.
-pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
+/// Runs all TiDB suites. Below the full length, the seed selects a sample of the integration files.
+pub(crate) fn run(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let mut command = with_timeout(TIMEOUT, venv(&cache("clients")?, PYMYSQL)?);
     command.env("PYTHONDONTWRITEBYTECODE", "1").arg(root.join("tests/tidb"));
     command.arg(env::var(CHECKOUT)?).arg(Path::new(&env::var(SERVER)?).with_file_name("."));
+    if !budget.is_full {
+        command.args([format!("--sample={}", budget.amount), format!("--seed={}", budget.seed)]);
+    }
     let output =
         stream(command.arg("--tinykv").arg(programs::build_tinykv(root, Engine::Default)?))?;
 
     // The last line is "4 of 4 suites passed".
     let passed = output.lines().last().and_then(|line| line.split_once(" of ")?.0.parse().ok());
-    Ok(Executed::new(passed.context("tests/tidb printed no summary")?, "TiDB suites"))
+    let passed = passed.context("tests/tidb printed no summary")?;
+    let files = if budget.is_full { "all".to_owned() } else { budget.amount.to_string() };
+    Ok(Executed::new(passed, format!("TiDB suites, with {files} integration files")))
 }

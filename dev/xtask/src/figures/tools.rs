@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     clients::{copy_dir, interpreter, venv},
-    programs::{self, BUILD_TIMEOUT, Engine, Harness, PYTHON_MODULE},
+    programs::{self, BUILD_TIMEOUT, Engine, PYTHON_MODULE},
     run::{Command, cache, stream, with_timeout},
     tidb,
 };
@@ -64,7 +64,7 @@ impl Tools<'_> {
                 command.arg("-tinykv").arg(tinykv).arg("-etcd").arg(etcd()?);
             }
             Tool::Chaos => {
-                let build = || Ok(programs::harness(root, Harness::Release)?.join("chaos"));
+                let build = || Ok(programs::harness(root)?.join("chaos"));
                 command = with_timeout(TIMEOUT, self.program("chaos", build)?);
                 command.args(["-o", "json", "--binary"]).arg(tinykv);
             }

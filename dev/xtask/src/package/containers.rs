@@ -18,7 +18,7 @@ const PYYAML: &str = "PyYAML==6.0.2";
 /// The timeout for each script.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Runs the `containers` suite of the soak run.
+/// Runs the `containers` suite.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     capture(unshare().arg("true")).context("cannot create namespaces")?;
 

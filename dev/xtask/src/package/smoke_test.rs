@@ -1,4 +1,4 @@
-//! The `package` CI step. It packages the release build, then installs and uses the packages as a
+//! The `package` CI step. It packages the binary, then installs and uses the packages as a
 //! user would. The step downloads only PyYAML, pytest and a TiKV client.
 
 use std::{fs, path::Path, time::Duration};
@@ -15,7 +15,7 @@ use crate::{
 /// The timeout for each command in the smoke test.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
-/// Packages the default release build and smoke-tests each package.
+/// Packages the binary under test and smoke-tests each package.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let module = programs::build_python_module(root)?;

@@ -1,13 +1,10 @@
 //! The prerequisites of suites. Each check is quick, and builds nothing.
 
-use std::{env, path::Path, time::Duration};
+use std::{env, path::Path};
 
 use anyhow::ensure;
 
-use crate::{
-    releases,
-    run::{capture, with_timeout},
-};
+use crate::{git::git, releases};
 
 /// Something that a suite needs from the machine or the clone.
 #[derive(Clone, Copy, Debug)]
@@ -36,10 +33,8 @@ impl Prerequisite {
             }
             Prerequisite::History => {
                 for commit in releases::commits(root)? {
-                    let mut git = with_timeout(Duration::from_secs(60), "git");
-                    git.current_dir(root).args(["cat-file", "commit", &commit]);
                     ensure!(
-                        capture(&mut git).is_ok(),
+                        git(root, &["cat-file", "commit", &commit]).is_ok(),
                         "this clone lacks release {commit} (run `git fetch --unshallow`)"
                     );
                 }

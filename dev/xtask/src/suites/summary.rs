@@ -3,20 +3,21 @@
 use std::{fmt, time::Duration};
 
 use anyhow::ensure;
+use serde::{Deserialize, Serialize};
 
 use crate::run::Executed;
 
 /// The result of one suite.
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Outcome {
-    suite: &'static str,
+    pub suite: String,
     verdict: Verdict,
-    /// The number of tests, seeds or similar units that passed.
-    pub count: u64,
     details: String,
-    elapsed: Duration,
+    seconds: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
 enum Verdict {
     Passed,
     Failed,
@@ -43,12 +44,7 @@ impl Verdict {
 
 impl Outcome {
     /// Judges the result of a suite.
-    pub(crate) fn new(
-        suite: &'static str,
-        result: anyhow::Result<Executed>,
-        elapsed: Duration,
-    ) -> Outcome {
-        let count = result.as_ref().map_or(0, |executed| executed.count);
+    pub(crate) fn new(suite: &str, result: anyhow::Result<Executed>, elapsed: Duration) -> Outcome {
         let (verdict, details) = match result {
             Err(error) => (Verdict::Failed, format!("{error:#}")),
             Ok(Executed { count: 0, skipped: Some(reason), .. }) => (Verdict::Skipped, reason),
@@ -58,20 +54,29 @@ impl Outcome {
             }
             Ok(executed) => (Verdict::Passed, executed.to_string()),
         };
-        Outcome { suite, verdict, count, details, elapsed }
+        Outcome { suite: suite.to_owned(), verdict, details, seconds: elapsed.as_secs() }
     }
 
     /// Returns the outcome of an optional suite for which CI had no time.
-    pub(crate) fn omitted(suite: &'static str, details: String) -> Outcome {
-        Outcome { suite, verdict: Verdict::Omitted, count: 0, details, elapsed: Duration::ZERO }
+    pub(crate) fn omitted(suite: &str, details: String) -> Outcome {
+        Outcome { suite: suite.to_owned(), verdict: Verdict::Omitted, details, seconds: 0 }
+    }
+
+    pub(crate) fn is_failure(&self) -> bool {
+        self.verdict == Verdict::Failed
+    }
+
+    /// Returns true if the suite passed, or if it did not fail and `allowed` accepts its skips.
+    pub(crate) fn is_accepted(&self, allowed: &[String]) -> bool {
+        self.verdict == Verdict::Passed || (!self.is_failure() && allowed.contains(&self.suite))
     }
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { suite, verdict, details, elapsed, .. } = self;
+        let Outcome { suite, verdict, details, seconds } = self;
         let verdict = verdict.name().to_uppercase();
-        write!(f, "{verdict:14} {suite:18} {:5} s  {details}", elapsed.as_secs())
+        write!(f, "{verdict:14} {suite:18} {seconds:5} s  {details}")
     }
 }
 
@@ -104,9 +109,9 @@ impl Summary {
         Ok(())
     }
 
-    fn suites(&self, verdict: Verdict) -> Vec<&'static str> {
+    fn suites(&self, verdict: Verdict) -> Vec<&str> {
         let matching = self.0.iter().filter(|outcome| outcome.verdict == verdict);
-        matching.map(|outcome| outcome.suite).collect()
+        matching.map(|outcome| outcome.suite.as_str()).collect()
     }
 }
 

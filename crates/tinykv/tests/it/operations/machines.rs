@@ -280,7 +280,7 @@ pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     assert_eq!(site.api("labels")[1], json!({ "key": "zone", "value": "b" }));
 }
 
-/// Runs the upgrade steps with a single version. The mixed-version soak run tests compatibility
+/// Runs the upgrade steps with a single version. The suite `upgrade` tests compatibility
 /// between versions.
 pub(super) fn upgrade(section: &Section, site: &mut Site) {
     site.ok(section.command("tinykv ok-to-stop"));
