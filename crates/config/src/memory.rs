@@ -243,7 +243,10 @@ mod tests {
         let store_burst = vec![
             ("Medium requests", memory.requests().0),
             ("Waiting requests", memory.backlog().0 + memory.admission_queue().0),
-            ("Turns beside full quotas", (3 * memory.requests().0 + memory.responses().0) / 4),
+            (
+                "Requests and responses above their share",
+                (3 * memory.requests().0 + memory.responses().0) / 4,
+            ),
             ("One oversized response", memory.largest_response().0),
             ("Apply backlog", memory.apply_backlog().0),
             (
@@ -262,7 +265,7 @@ mod tests {
         ];
         let events = HTTP_MEMORY_BYTES_MAX + 2 * HTTP_WATCH_CACHE_BYTES + HTTP_WATCH_BUFFERS_BYTES;
         let scheduler_burst = vec![
-            ("Turns beside a full quota", memory.responses().0 / 4 + ETCD_STATE),
+            ("Responses above their share", memory.responses().0 / 4 + ETCD_STATE),
             ("Stalled etcd watch streams", memory.etcd_streams() as u64 * ETCD_STREAM.0),
             ("JSON bodies and responses", HTTP_MEMORY_BYTES_MAX as u64 * 5 / 4),
             ("HTTP watchers", memory.http_watchers() as u64 * HTTP_WATCHER),

@@ -2,6 +2,7 @@
 //! checks what clients see, and this file checks for how long.
 
 use sim::{
+    overload::Overload,
     runner::{EngineKind, Scope, Scope::*, Settings, Sickness, Sickness::*, Simulation},
     store::Stores,
 };
@@ -22,6 +23,9 @@ use Promise::*;
 
 /// The time that the clients need to find the new leaders, and to visit every region.
 const CLIENT_MS: u64 = 1_000;
+
+/// Overload has its own simulation, whose checker bounds the recovery time.
+const OVERLOAD_ROW: &str = "A store is [overloaded]";
 
 const ROWS: &[(&str, Sickness, Scope, Promise)] = &[
     ("A store receives SIGTERM", Stopped, Minority, Pause(0)),
@@ -56,8 +60,14 @@ fn every_row_has_a_drill() {
     let faults: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();
     assert!(!faults.is_empty());
     for fault in faults {
-        assert!(ROWS.iter().any(|row| fault.starts_with(row.0)), "no drill for {fault:?}");
+        let mut drills = ROWS.iter().map(|row| row.0).chain([OVERLOAD_ROW]);
+        assert!(drills.any(|row| fault.starts_with(row)), "no drill for {fault:?}");
     }
+}
+
+#[test]
+fn overload_ends_soon_after_the_surge() {
+    assert_eq!(Overload::run(5, Overload::DEFAULT_SETTINGS).violation, None, "{OVERLOAD_ROW}");
 }
 
 #[test]
