@@ -3,15 +3,19 @@
 CARGO_TARGET_DIR ?= $(CURDIR)/target
 export CARGO_TARGET_DIR
 
+# `make PROFILE=quick` builds sooner, and its binaries are slower.
+PROFILE := release
+OUTPUT := $(CARGO_TARGET_DIR)/$(if $(filter dev test,$(PROFILE)),debug,$(PROFILE))
+
 BINARIES := tinykv tinykv-server tinyscheduler-server
 
 .PHONY: default dist dev test lint ci clean project1 project2 project2aa project2ab project2ac project2a project2b project2c \
 	project3 project3a project3b project3c project4 project4a project4b project4c
 
 default:
-	cargo build --release -p tinykv
+	cargo build --profile $(PROFILE) -p tinykv
 	@mkdir -p bin
-	@for binary in $(BINARIES); do install -m 755 "$(CARGO_TARGET_DIR)/release/$$binary" bin/; done
+	@for binary in $(BINARIES); do install -m 755 "$(OUTPUT)/$$binary" bin/; done
 	@echo "built: $(BINARIES:%=bin/%)"
 
 # The same with link-time optimisation, which takes longer: one program that goes by the name it is started with.
