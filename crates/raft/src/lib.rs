@@ -158,3 +158,6 @@ pub use node::{Node, PeerStatus, ProgressKind, Rng, Status};
 pub use read::Lease;
 pub use ready::{ReadState, Ready, RoleKind, RoleState, SnapshotStatus};
 pub use storage::{MemStorage, Storage};
+
+/// Whether a [`Node`] keeps extra state to check its invariants.
+pub const CHECKS_INVARIANTS: bool = cfg!(debug_assertions);

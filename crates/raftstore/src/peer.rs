@@ -281,7 +281,7 @@ mod tests {
         let bytes = size_of::<Peer>();
         println!("{bytes} bytes");
         // With debug assertions, the Raft node keeps extra state for its invariant checks.
-        let max_bytes = if cfg!(debug_assertions) { 1344 } else { 1280 };
+        let max_bytes = if raft::CHECKS_INVARIANTS { 1344 } else { 1280 };
         assert!(bytes <= max_bytes, "{bytes} bytes");
     }
 }

@@ -441,7 +441,7 @@ impl<N: Node> World<N> {
     /// Runs the next event. If the event is an action, returns it for the scenario to perform.
     pub fn step(&mut self) -> Option<N::Action> {
         let (time, event) = self.queue.pop()?;
-        debug_assert!(self.now <= time, "virtual time went backwards");
+        assert!(self.now <= time, "virtual time went backwards");
         self.now = time;
 
         match event {

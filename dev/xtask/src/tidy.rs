@@ -4,6 +4,7 @@
 //! Each rule is a function that takes the repository's files and returns a list of findings, so
 //! rules can be tested with fake files.
 
+mod assertions;
 pub(crate) mod dependencies;
 mod figures;
 mod formats;
@@ -73,6 +74,7 @@ impl File {
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let files = files(root)?;
     let mut findings = sources::check(&files);
+    findings.extend(assertions::check(&files));
     findings.extend(formats::check(&files));
     findings.extend(names::check(&files));
     findings.extend(figures::check(&files));
