@@ -11,7 +11,8 @@ use std::{
 /// The deadline of every wait. It is generous, because tests must not judge speed.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Calls `probe` until its value satisfies `condition`, and returns that value. `what` completes
 /// the sentence "timed out waiting until".
@@ -24,7 +25,8 @@ pub async fn eventually<T: Debug>(
     mut probe: impl AsyncFnMut() -> T,
     mut condition: impl FnMut(&T) -> bool,
 ) -> T {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    let started = tokio::time::Instant::now();
+    let deadline = started + TIMEOUT;
     let mut last = None;
 
     while tokio::time::Instant::now() < deadline {
@@ -33,7 +35,7 @@ pub async fn eventually<T: Debug>(
             return value;
         }
         last = Some(value);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause(started.elapsed())).await;
     }
     fail(what, last)
 }
@@ -54,7 +56,7 @@ pub fn eventually_blocking<T: Debug>(
         if started.elapsed() > TIMEOUT {
             fail(what, Some(value));
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(pause(started.elapsed()));
     }
 }
 
@@ -72,6 +74,12 @@ pub trait WithDeadline: Future + Sized {
 }
 
 impl<F: Future> WithDeadline for F {}
+
+/// Returns the pause before the next probe. It grows with the wait, because many probes start a
+/// process. The pause lengthens a wait by at most a quarter.
+fn pause(waited: Duration) -> Duration {
+    (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)
+}
 
 fn fail(what: &str, last: Option<impl Debug>) -> ! {
     match last {

@@ -113,7 +113,8 @@ pub fn shell(binary: &str, dir: &Path, endpoints: &str) -> Command {
     // Cargo runs tests in their package's directory.
     let wrapper_dir = std::fs::canonicalize("../../dev/testkit/bin").unwrap();
     let path = format!("{}:{}", wrapper_dir.display(), std::env::var("PATH").unwrap_or_default());
-    let mut shell = command("sh", dir);
+    // With a changed PATH, a relative name would make Rust fork the whole test process.
+    let mut shell = command("/bin/sh", dir);
     shell.env("PATH", path).env("TINYKV_ENDPOINTS", endpoints);
     shell.env("TESTKIT_BINARY", binary).env("TESTKIT_TIMEOUT_FLAG", timeout_flag());
     shell

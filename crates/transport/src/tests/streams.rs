@@ -104,12 +104,11 @@ async fn reports_unreachable_then_reconnects_to_new_address() {
 async fn alive_notification_skips_reconnect_backoff() {
     let addresses = AddressBook::default();
     let sender = Node::start(SENDER, &addresses).await;
-    let enough = sender.wait_until(|sender| {
-        sender.transport.send(vec![heartbeat(1, OTHER)]);
+    let notify = || {
         sender.transport.shared.notify_alive(OTHER);
-        addresses.lookups() >= 200
-    });
-    enough.await;
+        heartbeat(1, OTHER)
+    };
+    sender.send_until(notify, sender.wait_until(|_| addresses.lookups() >= 200)).await;
 }
 
 #[tokio::test]

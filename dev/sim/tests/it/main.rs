@@ -5,3 +5,6 @@ mod course_guide;
 mod guarantees;
 mod rules;
 mod seeds;
+
+// A simulation would spend a tenth of its time in the system's `malloc`.
+use allocator as _;

@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -267,16 +268,8 @@ impl Site {
     /// Polls until `condition` holds. On a timeout, panics with `description` and the output of
     /// `tinykv status`.
     pub(super) fn wait_until(&self, description: &str, condition: impl Fn(&Site) -> bool) {
-        for _ in 0..2400 {
-            if condition(self) {
-                return;
-            }
-            block_on(async { tokio::time::sleep(TIMEOUT / 2400).await });
-        }
-        panic!(
-            "timed out waiting until {description}: {:?}",
-            self.run_at("shell", "tinykv status")
-        );
+        let status = fmt::from_fn(|f| write!(f, "{:?}", self.run_at("shell", "tinykv status")));
+        eventually::eventually_blocking(description, || &status, |_| condition(self));
     }
 
     /// Waits until every region has `replicas` voters, none of which is pending or down.
