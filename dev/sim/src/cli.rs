@@ -235,9 +235,8 @@ fn mutants<S: Simulation>(
 ) -> bool {
     // One mutant can take minutes. Progress goes to stderr, so that stdout stays valid JSON.
     let mut results = Vec::new();
-    for (number, &mutant) in (1..).zip(chosen) {
-        eprint!("[{number}/{}] {}: ", chosen.len(), mutant.0);
-        let result = runner::test_mutant::<S>(mutant, from, seeds, threads);
+    for (number, result) in (1..).zip(sim::mutants::test::<S>(chosen, from, seeds, threads)) {
+        eprint!("[{number}/{}] {}: ", chosen.len(), result.name);
         match result.caught_by {
             Some(seed) => eprintln!("caught by seed {seed}"),
             None => eprintln!("not caught in {} seeds", result.seeds),

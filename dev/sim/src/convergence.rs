@@ -59,7 +59,8 @@ const REQUIRED_PROBES: &[&str] = &[
 ];
 
 /// The mutants that run on labelled clusters. The others use the plain ones, which are faster.
-pub const LABEL_MUTANTS: &[&str] = &[
+#[cfg(feature = "marks")]
+const LABEL_MUTANTS: &[&str] = &[
     "busy_zone_is_skipped",
     "leaders_ignore_roles",
     "moves_ignore_isolation",

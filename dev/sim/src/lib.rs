@@ -17,6 +17,7 @@ mod counts;
 pub mod etcd;
 pub mod hash;
 pub mod large;
+pub mod mutants;
 pub mod nemesis;
 pub mod overload;
 pub mod panics;

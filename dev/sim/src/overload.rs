@@ -328,9 +328,8 @@ mod tests {
     #[cfg(feature = "marks")]
     #[test]
     fn mutants_are_caught() {
-        for &mutant in MUTANTS {
-            let result = crate::runner::test_mutant::<Overload>(mutant, 1, 32, 1);
-            assert!(result.caught_by.is_some(), "no seed catches {}", mutant.0);
+        for result in crate::mutants::test::<Overload>(MUTANTS, 1, 32, 1) {
+            assert!(result.caught_by.is_some(), "no seed catches {}", result.name);
         }
     }
 }

@@ -432,65 +432,6 @@ pub fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The result of testing one mutant.
-#[derive(Clone, Debug, serde::Serialize)]
-pub struct MutantResult {
-    /// The mutant's name.
-    pub name: &'static str,
-    /// A description of what the mutant breaks.
-    pub breaks: &'static str,
-    /// The number of seeds that ran before the mutant was caught or the seed limit was reached.
-    pub seeds: u64,
-    /// The seed that caught the mutant.
-    pub caught_by: Option<u64>,
-    /// The violated property.
-    pub property: Option<String>,
-    /// A description of the violation.
-    pub details: Option<String>,
-}
-
-/// Tests each mutant with up to `max_seeds` seeds, starting at `from`. A mutant counts as caught if
-/// a seed fails with the mutant enabled and passes with it disabled.
-pub fn mutants<S: Simulation>(
-    mutants: &[Mutant],
-    from: u64,
-    max_seeds: u64,
-    threads: usize,
-) -> Vec<MutantResult> {
-    mutants.iter().map(|mutant| test_mutant::<S>(*mutant, from, max_seeds, threads)).collect()
-}
-
-/// Tests one mutant, as [`mutants`] does.
-pub fn test_mutant<S: Simulation>(
-    (name, breaks): Mutant,
-    from: u64,
-    max_seeds: u64,
-    threads: usize,
-) -> MutantResult {
-    let mut result =
-        MutantResult { name, breaks, seeds: 0, caught_by: None, property: None, details: None };
-    while result.seeds < max_seeds && result.caught_by.is_none() {
-        let seeds = Seeds {
-            from: from + result.seeds,
-            count: max_seeds - result.seeds,
-            time_limit: None,
-            failures_max: 1,
-        };
-        let settings = S::mutant_settings(name);
-        let totals = run::<S>(seeds, settings, threads);
-        result.seeds += totals.seeds;
-
-        // A failure counts only if the same seed passes without the mutant.
-        let passes = |seed| S::run(seed, Settings { mutant: None, ..settings }).violation.is_none();
-        if let Some(failure) = totals.violations.into_iter().find(|failure| passes(failure.seed)) {
-            result.caught_by = Some(failure.seed);
-            result.property = Some(failure.property);
-            result.details = Some(failure.details);
-        }
-    }
-    result
-}
-
 /// Adds the counters in `from` to those in `into`.
 pub(crate) fn add_counts<K: Ord>(
     into: &mut BTreeMap<K, u64>,

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 
 use clap::ValueEnum;
 use sim::{
-    convergence::{Clusters, LABEL_MUTANTS},
+    convergence::Clusters,
     etcd::Etcd,
+    mutants,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
     store::{Feeds, LIVENESS_MUTANTS, Serializable, Stores},
@@ -44,6 +45,13 @@ fn assert_mutant_caught<S: Simulation>(mutant: &'static str) {
     let settings = S::mutant_settings(mutant);
     let caught = (1..=20).find_map(|seed| S::run(seed, settings).violation);
     assert!(caught.is_some(), "mutant {mutant} was not caught in 20 seeds");
+}
+
+fn assert_all_mutants_caught<S: Simulation>(mutants_min: usize, max_seeds: u64) {
+    let all = S::MUTANTS.concat();
+    let results = mutants::test::<S>(&all, 1, max_seeds, runner::cores());
+    let missed: Vec<_> = results.filter(|mutant| mutant.caught_by.is_none()).collect();
+    assert!(missed.is_empty() && all.len() >= mutants_min, "{missed:#?}");
 }
 
 #[test]
@@ -113,7 +121,7 @@ fn cluster_serves_with_each_kind_of_sick_store() {
 #[test]
 fn liveness_mode_catches_all_its_mutants() {
     let mutants: Vec<_> = LIVENESS_MUTANTS.iter().map(|(name, ..)| (*name, "")).collect();
-    let results = runner::mutants::<Stores>(&mutants, 1, 20, 1);
+    let results = Vec::from_iter(mutants::test::<Stores>(&mutants, 1, 20, 1));
     let properties: Vec<_> = results.iter().map(|mutant| mutant.property.as_deref()).collect();
     let expected = [
         "the Raft log is bounded",
@@ -166,9 +174,7 @@ fn feed_simulation_has_no_violations() {
 
 #[test]
 fn feed_simulation_catches_all_mutants() {
-    let results = runner::mutants::<Feeds>(&Feeds::MUTANTS.concat(), 1, 200, runner::cores());
-    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 5, "{missed:#?}");
+    assert_all_mutants_caught::<Feeds>(5, 200);
 }
 
 #[test]
@@ -186,10 +192,7 @@ fn anomalies_appear_only_under_snapshot_isolation() {
 
 #[test]
 fn serializable_simulation_catches_all_mutants() {
-    let mutants = Serializable::MUTANTS.concat();
-    let results = runner::mutants::<Serializable>(&mutants, 1, 200, runner::cores());
-    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 2, "{missed:#?}");
+    assert_all_mutants_caught::<Serializable>(2, 200);
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.
@@ -220,15 +223,7 @@ fn scheduler_passes_the_seeds_of_rare_races() {
 
 #[test]
 fn scheduler_simulation_catches_all_mutants() {
-    // The first seed catches most mutants, so a second thread would only waste time. Seed 8 has a
-    // small labelled cluster.
-    let test = |mutant: runner::Mutant| {
-        let from = if LABEL_MUTANTS.contains(&mutant.0) { 8 } else { 1 };
-        runner::test_mutant::<Clusters>(mutant, from, 32, 1)
-    };
-    let results: Vec<_> = Clusters::MUTANTS.concat().into_iter().map(test).collect();
-    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 15, "{missed:#?}");
+    assert_all_mutants_caught::<Clusters>(15, 32);
 }
 
 #[test]
@@ -246,7 +241,5 @@ fn etcd_simulation_has_no_violations() {
 
 #[test]
 fn etcd_simulation_catches_all_mutants() {
-    let results = runner::mutants::<Etcd>(&Etcd::MUTANTS.concat(), 1, 64, runner::cores());
-    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 4, "{missed:#?}");
+    assert_all_mutants_caught::<Etcd>(4, 64);
 }
