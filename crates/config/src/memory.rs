@@ -263,7 +263,8 @@ mod tests {
             ("Raft log", (SCHEDULER_LOG_BYTES_KEPT + SCHEDULER_LOG_BYTES_WAITING_MAX) as u64),
             responses,
         ];
-        let events = HTTP_MEMORY_BYTES_MAX + 2 * HTTP_WATCH_CACHE_BYTES + HTTP_WATCH_BUFFERS_BYTES;
+        let encoding = HTTP_EVENT_MEMORY_BYTES_MAX * 5 / 4 + HTTP_RESERVATION_BYTES_MAX;
+        let events = encoding + 2 * HTTP_WATCH_CACHE_BYTES + HTTP_WATCH_BUFFERS_BYTES;
         let scheduler_burst = vec![
             ("Responses above their share", memory.responses().0 / 4 + ETCD_STATE),
             ("Stalled etcd watch streams", memory.etcd_streams() as u64 * ETCD_STREAM.0),

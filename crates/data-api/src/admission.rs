@@ -3,30 +3,30 @@
 //! Only a request that holds no memory yet waits for memory, so requests cannot deadlock on the
 //! quota. Any other request that does not fit is rejected before it has any effect.
 
-mod quota;
+mod slots;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use axum::{body::Body, extract::Request};
 use futures_util::StreamExt as _;
 use http::{StatusCode, header};
 use hyper::body::Body as _;
-use rpc::{admission::memory_quota::Connection, net::web_guard::Problem};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout, timeout_at},
+use rpc::{
+    admission::memory_quota::{self, Connection, MemoryQuota},
+    net::web_guard::Problem,
 };
+use tokio::time::{Instant, timeout, timeout_at};
 use types::{Bytes, Code, limits};
 
-use self::quota::{Permit, Quota, Share};
+use self::slots::{Permit, Share, Slots};
 use crate::error::{self, Result};
 
 /// The limits that all requests share.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    requests: Quota,
-    executing: Quota,
-    memory: Quota,
+    requests: Slots,
+    executing: Slots,
+    memory: MemoryQuota,
 }
 
 /// An admitted request. Dropping the ticket frees the request's slot and the memory of its body.
@@ -40,32 +40,29 @@ pub(crate) struct Ticket {
 /// A share of the memory quota, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    quota: Share,
+    quota: MemoryQuota,
     bytes: usize,
-    permit: Option<Permit>,
+    charged: memory_quota::Reservation,
 }
 
 impl Admission {
     pub(crate) fn new() -> Admission {
-        Admission::with_requests(Quota::with_reserve(limits::HTTP_REQUESTS_MAX))
-    }
-
-    /// Creates limits that admit `slots` requests at a time. One proxy may send all of them.
-    pub(crate) fn with_slots(slots: usize) -> Admission {
-        Admission::with_requests(Quota::new(slots, slots))
-    }
-
-    fn with_requests(requests: Quota) -> Admission {
         Admission {
-            requests,
-            executing: Quota::with_reserve(limits::HTTP_EXECUTING_MAX),
-            memory: Quota::with_reserve(limits::HTTP_MEMORY_BYTES_MAX),
+            requests: Slots::with_reserve(limits::HTTP_REQUESTS_MAX),
+            executing: Slots::with_reserve(limits::HTTP_EXECUTING_MAX),
+            memory: MemoryQuota::per_host(limits::HTTP_MEMORY_BYTES_MAX),
         }
+    }
+
+    /// Creates limits that admit `count` watches at a time. One proxy may open all of them.
+    pub(crate) fn for_watches(count: usize) -> Admission {
+        let memory = MemoryQuota::per_host(limits::HTTP_EVENT_MEMORY_BYTES_MAX);
+        Admission { requests: Slots::new(count, count), memory, ..Admission::new() }
     }
 
     /// Admits a request of the current connection.
     pub(crate) fn admit(&self) -> Result<Ticket> {
-        let slot = self.requests.share_of(current_host()).try_acquire(1);
+        let slot = self.requests.share_of(current_host()).try_acquire();
         Ok(Ticket {
             _slot: slot.ok_or_else(|| error::busy("too many requests are in flight"))?,
             executing: self.executing.share_of(current_host()),
@@ -79,7 +76,11 @@ impl Admission {
 
     /// Returns an empty reservation.
     pub(crate) fn reservation(&self) -> Reservation {
-        Reservation { quota: self.memory.share_of(current_host()), bytes: 0, permit: None }
+        Reservation {
+            quota: self.memory.clone(),
+            bytes: 0,
+            charged: self.memory.empty_reservation(),
+        }
     }
 }
 
@@ -90,13 +91,17 @@ fn current_host() -> IpAddr {
 impl Ticket {
     /// Waits until the request may use the cluster.
     pub(crate) async fn wait_for_turn(&self, deadline: Instant) -> Result<Permit> {
-        let permit = timeout_at(deadline, self.executing.acquire(1)).await.ok().flatten();
+        let permit = timeout_at(deadline, self.executing.acquire()).await.ok().flatten();
         permit.ok_or_else(|| error::busy("timed out while waiting for earlier requests"))
     }
 
     /// Returns an empty reservation for the request's response.
     pub(crate) fn reservation(&self) -> Reservation {
-        Reservation { quota: self.memory.quota.clone(), bytes: 0, permit: None }
+        Reservation {
+            quota: self.memory.quota.clone(),
+            bytes: 0,
+            charged: self.memory.charged.sibling(),
+        }
     }
 
     /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if
@@ -160,13 +165,8 @@ impl Ticket {
 impl Reservation {
     /// Reserves `bytes` more, or fails immediately.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
-        let missing = self.missing(bytes);
-        if missing > 0 {
-            let mut more = self.quota.try_acquire(missing).ok_or_else(out_of_memory)?;
-            for (more, held) in more.iter_mut().zip(self.permit.take().into_iter().flatten()) {
-                more.merge(held);
-            }
-            self.permit = Some(more);
+        if !self.charged.grow(charge(self.bytes + bytes)) {
+            return Err(out_of_memory());
         }
         self.bytes += bytes;
         Ok(())
@@ -175,22 +175,10 @@ impl Reservation {
     /// Replaces this reservation with one of `bytes`, and waits up to `max_wait` for them.
     pub(crate) async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
         self.clear();
-        let missing = self.missing(bytes);
-        if missing > 0 {
-            let permit = timeout(max_wait, self.quota.acquire(missing));
-            self.permit = Some(permit.await.ok().flatten().ok_or_else(out_of_memory)?);
-        }
+        let charged = timeout(max_wait, self.quota.acquire(charge(bytes)));
+        self.charged = charged.await.map_err(|_| out_of_memory())?;
         self.bytes = bytes;
         Ok(())
-    }
-
-    /// Returns the permits that `bytes` more would need. A reservation never needs more than half
-    /// of the quota, so every request succeeds on an idle server, together with its response.
-    fn missing(&self, bytes: usize) -> u32 {
-        let charged = (self.bytes + bytes).saturating_sub(limits::HTTP_MEMORY_BYTES_FREE);
-        let held = self.permit.as_ref().map_or(0, |[permit, _]| permit.num_permits());
-        let missing = charged.min(limits::HTTP_MEMORY_BYTES_MAX / 2) - held;
-        u32::try_from(missing).expect("the quota should be below 4 GiB")
     }
 
     /// Returns the total size that has been reserved.
@@ -199,13 +187,13 @@ impl Reservation {
     }
 
     /// Returns the quota, if this reservation is large enough to hold a part of it.
-    pub(crate) fn used_quota(&self) -> Option<Arc<Semaphore>> {
-        self.permit.as_ref().map(|_| Arc::clone(&self.quota.host))
+    pub(crate) fn used_quota(&self) -> Option<MemoryQuota> {
+        (self.charged.bytes() > 0).then(|| self.quota.clone())
     }
 
     fn clear(&mut self) {
         self.bytes = 0;
-        self.permit = None;
+        self.charged = self.charged.sibling();
     }
 
     /// Returns a response body that holds this reservation until `content` has been sent.
@@ -222,6 +210,15 @@ impl Reservation {
         }
 
         Bytes::from_owner(Reserved { content, _memory: self }).into()
+    }
+}
+
+/// Returns the part of the quota that a reservation of `bytes` takes.
+fn charge(bytes: usize) -> usize {
+    if bytes > limits::HTTP_MEMORY_BYTES_FREE {
+        bytes.min(limits::HTTP_RESERVATION_BYTES_MAX)
+    } else {
+        0
     }
 }
 
@@ -250,14 +247,22 @@ mod tests {
         result.map_or_else(|problem| problem.into_response().status().as_u16(), |_| 200)
     }
 
+    /// Takes all the memory that the current host can get.
+    fn exhaust(admission: &Admission) -> Vec<Body> {
+        let respond = || {
+            let mut memory = admission.reservation();
+            memory.grow(limits::HTTP_RESERVATION_BYTES_MAX).ok()?;
+            Some(memory.into_body("response".into()))
+        };
+        let responses: Vec<_> = std::iter::from_fn(respond).take(10).collect();
+        assert_eq!(responses.len(), 3);
+        responses
+    }
+
     #[test]
     fn large_responses_hold_the_quota_but_do_not_starve_small_ones() {
         let admission = Admission::new();
-        let mut responses = Vec::from([(); 2].map(|()| {
-            let mut memory = admission.reservation();
-            memory.grow(limits::HTTP_MEMORY_BYTES_MAX).unwrap();
-            memory.into_body("response".into())
-        }));
+        let mut responses = exhaust(&admission);
         let mut memory = admission.reservation();
         assert_eq!(status(memory.grow(limits::HTTP_MEMORY_BYTES_FREE)), 200);
         assert_eq!(status(memory.grow(1)), 503);
@@ -284,9 +289,7 @@ mod tests {
 
         // Another host still gets a slot, a turn and memory.
         tickets.push(admission.admit().unwrap());
-        for ticket in &mut tickets[..2] {
-            ticket.memory.grow(limits::HTTP_MEMORY_BYTES_MAX).unwrap();
-        }
+        let _responses = exhaust(&admission);
         let connection = Connection::new(([10, 0, 0, 1], 1).into());
         let other = connection.serve(async { admission.admit().unwrap() }).await.unwrap();
         assert_eq!(status(other.wait_for_turn(deadline).await), 200);
@@ -309,8 +312,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_body_waits_for_memory() {
         let admission = Admission::new();
-        let others = admission.memory.share_of(current_host());
-        let others = others.acquire(limits::HTTP_MEMORY_BYTES_MAX as u32).await;
+        let others = exhaust(&admission);
         let upload = async || {
             let mut ticket = admission.admit()?;
             let request = Request::new(vec![0; 1 << 20].into());

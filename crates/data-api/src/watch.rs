@@ -72,7 +72,7 @@ struct Fields {
 impl Watches {
     pub(crate) fn new(count_max: usize) -> Watches {
         Watches {
-            admission: Admission::with_slots(count_max),
+            admission: Admission::for_watches(count_max),
             count_max,
             slots: Arc::new(Semaphore::new(OWN_WATCHES_MAX)),
             hub: Hub::default(),

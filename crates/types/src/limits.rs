@@ -451,9 +451,16 @@ pub const HTTP_REQUESTS_MAX: usize = 512;
 /// requests wait. At 5 ms per write, the limit allows 12,000 writes per second.
 pub const HTTP_EXECUTING_MAX: usize = 64;
 
-/// The memory quota for the requests and responses of one scheduler's HTTP API. It fits two of the
-/// largest requests, each of which is held both encoded and decoded.
-pub const HTTP_MEMORY_BYTES_MAX: usize = 96 * MIB;
+/// The most memory quota that one HTTP request, response or event takes. The largest request is held
+/// both encoded and decoded.
+pub const HTTP_RESERVATION_BYTES_MAX: usize = 2 * HTTP_BODY_BYTES_MAX;
+
+/// The memory quota for the requests and responses of one scheduler's HTTP API. One host gets about
+/// half of it, which fits the largest request together with its response.
+pub const HTTP_MEMORY_BYTES_MAX: usize = 4 * HTTP_RESERVATION_BYTES_MAX;
+
+/// The memory quota for encoding the events of HTTP watches.
+pub const HTTP_EVENT_MEMORY_BYTES_MAX: usize = 64 * MIB;
 
 /// The size of the events that HTTP watchers share. A watcher can lag by three seconds at 10 MiB/s.
 pub const HTTP_WATCH_CACHE_BYTES: usize = 32 * MIB;

@@ -8,7 +8,7 @@ use std::{io, mem, pin::pin, sync::Arc, time::Duration};
 use axum::body::Body;
 use client::ResumeToken;
 use http::StatusCode;
-use rpc::{auth::RECHECK_INTERVAL, net::web_guard::Problem};
+use rpc::{admission::memory_quota::MemoryQuota, auth::RECHECK_INTERVAL, net::web_guard::Problem};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::{Instant, timeout},
@@ -32,8 +32,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The sending side of a response body.
 pub(super) struct Sink {
     pub(super) context: Context,
-    /// The semaphores of which the watch holds permits.
-    pub(super) held: Vec<Arc<Semaphore>>,
+    /// The slots and the quota of which the watch holds a part. Other watches may wait for them.
+    pub(super) slots: Option<Arc<Semaphore>>,
+    pub(super) memory: Option<MemoryQuota>,
     range: KeyRange,
     sender: mpsc::Sender<io::Result<Bytes>>,
     /// Has a permit once the connection has written the previous chunk.
@@ -60,7 +61,8 @@ impl Sink {
         let (sender, chunks) = mpsc::channel(2);
         let sink = Sink {
             context,
-            held: Vec::new(),
+            slots: None,
+            memory: None,
             range,
             sender,
             window: Arc::new(Semaphore::new(1)),
@@ -110,7 +112,8 @@ impl Sink {
         let mut stalled = Duration::ZERO;
         self.buffer.shrink_to(CHUNK_BYTES);
         while !self.buffer.is_empty() {
-            let is_contended = self.held.iter().any(|held| held.available_permits() == 0);
+            let is_contended = self.slots.as_ref().is_some_and(|it| it.available_permits() == 0)
+                || self.memory.as_ref().is_some_and(MemoryQuota::has_waiters);
             if stalled >= STALL_MAX || (is_contended && stalled >= CONTENDED_STALL_MAX) {
                 let detail = format!("the client has not read its events for {stalled:?}");
                 return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, Code::Timeout, detail)
@@ -210,7 +213,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_reader_makes_way_for_others_and_learns_why() {
         let (mut sink, chunks) = open();
-        sink.held.push(Arc::new(Semaphore::new(0)));
+        sink.slots = Some(Arc::new(Semaphore::new(0)));
         for _ in 0..2 {
             sink.write(&"x".repeat(CHUNK_BYTES)).await.unwrap();
         }

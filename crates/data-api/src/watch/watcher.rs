@@ -106,11 +106,11 @@ impl Watcher {
         // The boxes keep the large futures out of the memory of a watcher that has caught up.
         loop {
             let mut key_mode = own.watch.key_mode();
-            self.sink.held.push(Arc::clone(slot.semaphore()));
+            self.sink.slots = Some(Arc::clone(slot.semaphore()));
             let Some((mut subscription, token)) = Box::pin(self.read_own(own)).await? else {
                 return self.sink.flush().await;
             };
-            self.sink.held.clear();
+            self.sink.slots = None;
             drop(slot);
 
             let token = self.read_shared(&mut subscription, token, &mut key_mode).await?;
@@ -235,10 +235,9 @@ impl Watcher {
             memory.wait_for(self.source.encoding.memory(value), 2 * STALL_MAX).await?;
         }
 
-        let held = self.sink.held.len();
-        self.sink.held.extend(memory.used_quota());
+        self.sink.memory = memory.used_quota();
         self.sink.write(&encode(event, self.source.encoding)).await?;
-        self.sink.held.truncate(held);
+        self.sink.memory = None;
         Ok(())
     }
 

@@ -53,7 +53,11 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A memory quota with a wait queue. Clones share the quota.
 #[derive(Clone, Debug)]
-pub struct MemoryQuota(Arc<Mutex<Shared>>);
+pub struct MemoryQuota {
+    shared: Arc<Mutex<Shared>>,
+    /// Whether all connections of a host count as one client.
+    is_per_host: bool,
+}
 
 #[derive(Debug)]
 struct Shared {
@@ -95,7 +99,7 @@ pub struct Reservation {
 impl MemoryQuota {
     /// Creates a quota of the given size in bytes, which also limits each response.
     pub fn new(bytes_max: usize) -> MemoryQuota {
-        MemoryQuota(Arc::new(Mutex::new(Shared {
+        let shared = Shared {
             budget: Budget::new(bytes_max),
             response_bytes_max: bytes_max,
             waiting: BTreeMap::new(),
@@ -104,13 +108,19 @@ impl MemoryQuota {
             created: Instant::now(),
             last_stuck_check: Instant::now(),
             connections: Vec::new(),
-        })))
+        };
+        MemoryQuota { shared: Arc::new(Mutex::new(shared)), is_per_host: false }
+    }
+
+    /// Creates a quota for HTTP clients, which open a connection for each concurrent request.
+    pub fn per_host(bytes_max: usize) -> MemoryQuota {
+        MemoryQuota { is_per_host: true, ..MemoryQuota::new(bytes_max) }
     }
 
     /// Creates the quota for the responses of a process's stores.
     pub fn for_responses(config: &Config) -> MemoryQuota {
         let quota = MemoryQuota::new(config::bytes(config.response_memory_quota()));
-        quota.0.lock().response_bytes_max = config::bytes(config.response_memory_max());
+        quota.shared.lock().response_bytes_max = config::bytes(config.response_memory_max());
         quota
     }
 
@@ -123,23 +133,31 @@ impl MemoryQuota {
     /// Returns an empty reservation for a new response.
     pub fn empty_reservation(&self) -> Reservation {
         let connection = Connection::current();
-        let client = connection.as_ref().map_or(Connection::LOCAL, |connection| connection.client);
+        let mut client = connection.as_ref().map_or(Connection::LOCAL, |it| it.client);
+        if self.is_per_host {
+            client.set_port(0);
+        }
         Reservation { quota: self.clone(), grant: Grant::empty(client), connection }
+    }
+
+    /// Returns whether any request is waiting for memory.
+    pub fn has_waiters(&self) -> bool {
+        !self.shared.lock().waiting.is_empty()
     }
 
     /// Returns the size of the quota in bytes.
     pub fn bytes_max(&self) -> usize {
-        self.0.lock().budget.max()
+        self.shared.lock().budget.max()
     }
 
     /// Returns the total number of reserved bytes.
     pub fn reserved_bytes(&self) -> usize {
-        self.0.lock().budget.reserved()
+        self.shared.lock().budget.reserved()
     }
 
     /// Returns the number of waits so far that have lasted a second or more.
     pub fn long_waits(&self) -> u64 {
-        self.0.lock().long_waits
+        self.shared.lock().long_waits
     }
 
     /// Waits for enough memory to retry a read that ran out of quota when its response needed
@@ -186,7 +204,7 @@ impl MemoryQuota {
     async fn reserve(&self, bytes: usize, response_quota: &MemoryQuota) -> Reservation {
         let mut reservation = self.empty_reservation();
         let (mut grant, mut slot) = {
-            let mut shared = self.0.lock();
+            let mut shared = self.shared.lock();
             if shared.budget.resize(&mut reservation.grant, bytes) {
                 return reservation;
             }
@@ -204,7 +222,7 @@ impl MemoryQuota {
                 Err(_) => response_quota.close_stuck_connections(),
             }
             if !std::mem::replace(&mut is_long, true) {
-                response_quota.0.lock().long_waits += 1;
+                response_quota.shared.lock().long_waits += 1;
                 self.warn_of_long_wait(bytes);
             }
         };
@@ -215,7 +233,7 @@ impl MemoryQuota {
     }
 
     fn warn_of_long_wait(&self, bytes: usize) {
-        let mut shared = self.0.lock();
+        let mut shared = self.shared.lock();
         let now = shared.created.elapsed();
         let Some(suppressed) = shared.warnings.admit(now) else { return };
         let largest_holder = shared.budget.largest_holder().map(tracing::field::display);
@@ -228,7 +246,7 @@ impl MemoryQuota {
 
     /// Adds up to `extra` to `bytes`. Fails with the limit for one response if `bytes` exceeds it.
     fn padded(&self, bytes: usize, extra: usize) -> Result<usize, usize> {
-        let shared = self.0.lock();
+        let shared = self.shared.lock();
         let max = shared.response_bytes_max;
         if bytes > max { Err(max) } else { Ok(shared.budget.padded(bytes, extra).min(max)) }
     }
@@ -242,7 +260,8 @@ impl MemoryQuota {
 
         // The encoded response takes the place of the messages that it was encoded from.
         let mut messages = HANDED_OVER.try_with(RefCell::take).unwrap_or_default();
-        let own = messages.iter_mut().filter(|message| Arc::ptr_eq(&message.quota.0, &self.0));
+        let own =
+            messages.iter_mut().filter(|message| Arc::ptr_eq(&message.quota.shared, &self.shared));
         let mut reservation = self.empty_reservation();
         if let Some(largest) = own.max_by_key(|message| message.bytes()) {
             std::mem::swap(&mut reservation.grant, &mut largest.grant);
@@ -263,7 +282,7 @@ impl MemoryQuota {
 
     fn close_stuck_connections(&self) {
         let connections: Vec<_> = {
-            let mut shared = self.0.lock();
+            let mut shared = self.shared.lock();
             // Thousands of waiters must not each visit thousands of connections.
             if shared.last_stuck_check.elapsed() < STUCK_CHECK_INTERVAL / 2 {
                 return;
@@ -305,7 +324,7 @@ struct QueueSlot<'a> {
 impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         let Some(waiter) = self.waiter else { return };
-        let mut shared = self.quota.0.lock();
+        let mut shared = self.quota.shared.lock();
         shared.waiting.remove(&waiter);
         shared.budget.dequeue(waiter);
         self.quota.grant(shared);
@@ -329,6 +348,12 @@ impl Reservation {
     pub fn resize_and_attach(mut self, data: Bytes) -> Bytes {
         self.force(if data.len() <= SMALL_RESPONSE_BYTES { 0 } else { data.len() });
         self.attach_to(data)
+    }
+
+    /// Returns an empty reservation of the same client. It works outside the connection's task too.
+    pub fn sibling(&self) -> Reservation {
+        let grant = Grant::empty(self.grant.client);
+        Reservation { quota: self.quota.clone(), grant, connection: self.connection.clone() }
     }
 
     /// Returns the number of reserved bytes.
@@ -357,7 +382,7 @@ impl Reservation {
             let weak = Arc::downgrade(&connection);
             let (unsent, is_new) = Unsent::new(connection, self.bytes());
             if is_new {
-                self.quota.0.lock().register(weak);
+                self.quota.shared.lock().register(weak);
             }
             unsent
         });
@@ -369,7 +394,7 @@ impl Reservation {
     }
 
     fn resize(&mut self, bytes: usize) -> bool {
-        let mut shared = self.quota.0.lock();
+        let mut shared = self.quota.shared.lock();
         let old_slot = self.grant.slot;
         let is_resized = shared.budget.resize(&mut self.grant, bytes);
         if self.grant.slot != old_slot {
@@ -380,7 +405,7 @@ impl Reservation {
 
     fn force(&mut self, bytes: usize) {
         if bytes != self.bytes() {
-            let mut shared = self.quota.0.lock();
+            let mut shared = self.quota.shared.lock();
             shared.budget.force(&mut self.grant, bytes);
             self.quota.grant(shared);
         }

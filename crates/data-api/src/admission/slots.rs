@@ -11,30 +11,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use types::sync::Mutex;
 
 #[derive(Debug)]
-pub(super) struct Quota {
+pub(super) struct Slots {
     share: usize,
     total: Arc<Semaphore>,
     hosts: Mutex<HashMap<IpAddr, Weak<Semaphore>>>,
 }
 
-/// One host's access to a quota.
+/// One host's access to the slots.
 #[derive(Clone, Debug)]
 pub(super) struct Share {
-    pub(super) host: Arc<Semaphore>,
+    host: Arc<Semaphore>,
     total: Arc<Semaphore>,
 }
 
-/// The same number of permits from a host's share and from the total.
+/// One permit from a host's share, and one from the total.
 pub(crate) type Permit = [OwnedSemaphorePermit; 2];
 
-impl Quota {
-    pub(super) fn new(share: usize, total: usize) -> Quota {
-        Quota { share, total: Arc::new(Semaphore::new(total)), hosts: Mutex::default() }
+impl Slots {
+    pub(super) fn new(share: usize, total: usize) -> Slots {
+        Slots { share, total: Arc::new(Semaphore::new(total)), hosts: Mutex::default() }
     }
 
-    /// Creates a quota that has a quarter more than one host may use.
-    pub(super) fn with_reserve(share: usize) -> Quota {
-        Quota::new(share, share + share / 4)
+    /// Creates a quarter more slots than one host may use.
+    pub(super) fn with_reserve(share: usize) -> Slots {
+        Slots::new(share, share + share / 4)
     }
 
     pub(super) fn available(&self) -> usize {
@@ -55,15 +55,15 @@ impl Quota {
 }
 
 impl Share {
-    pub(super) fn try_acquire(&self, count: u32) -> Option<Permit> {
+    pub(super) fn try_acquire(&self) -> Option<Permit> {
         let Share { host, total } = self.clone();
-        Some([host.try_acquire_many_owned(count).ok()?, total.try_acquire_many_owned(count).ok()?])
+        Some([host.try_acquire_owned().ok()?, total.try_acquire_owned().ok()?])
     }
 
     /// Waits for the host's share first, so that its excess does not queue before other hosts.
-    pub(super) async fn acquire(&self, count: u32) -> Option<Permit> {
+    pub(super) async fn acquire(&self) -> Option<Permit> {
         let Share { host, total } = self.clone();
-        let host = host.acquire_many_owned(count).await.ok()?;
-        Some([host, total.acquire_many_owned(count).await.ok()?])
+        let host = host.acquire_owned().await.ok()?;
+        Some([host, total.acquire_owned().await.ok()?])
     }
 }
