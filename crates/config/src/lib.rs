@@ -524,9 +524,9 @@ settings! {
         /// GC and the deletion of expired keys each get this rate. 0 means no limit.
         max_write_bytes_per_sec "gc.max-write-bytes-per-sec": ByteSize = ByteSize::mib(64);
         /// How long a transaction's locks must have been expired, without a heartbeat, before a store
-        /// rolls the transaction back. Raise it for slow clients that send no heartbeats. 0s disables
-        /// the cleanup, so that only clients and GC rounds resolve locks.
-        lock_grace_period "gc.lock-grace-period": Duration = Duration::from_secs(20);
+        /// rolls the transaction back. client-go and TiDB retry a commit for up to 13 minutes without
+        /// heartbeats. 0s disables the cleanup, so that only clients and GC rounds resolve locks.
+        lock_grace_period "gc.lock-grace-period": Duration = Duration::from_secs(15 * 60);
     }
     /// The resolved timestamp. A replica has all committed writes up to this timestamp, and can
     /// therefore serve stale reads up to it.

@@ -11,6 +11,9 @@ use types::{Bytes, key};
 
 use super::rig::{MINUTE, Rig, call, lock, prewrite};
 
+/// client-go's backoff for a busy store, and then for a prewrite, a timestamp and a commit.
+const CLIENT_GO_RETRIES_S: u64 = 600 + 80 + 30 + 82;
+
 /// Returns a primary and a secondary on different stores, and a start timestamp in the past.
 async fn begin(rig: &Rig) -> (Bytes, Bytes, u64) {
     let ts = rig.now().await - MINUTE;
@@ -37,7 +40,9 @@ async fn outcome(rig: &Rig, key: &Bytes) -> Option<Op> {
 #[tokio::test]
 async fn known_outcome_is_applied_while_a_slow_client_can_still_commit() {
     let rig = &Rig::v2_keyspace().await;
-    set_grace_period(rig, "1h").await;
+    let default = config::Config::default().gc.lock_grace_period;
+    assert!(default.as_secs() > CLIENT_GO_RETRIES_S);
+    set_grace_period(rig, &format!("{}s", default.as_secs())).await;
     let (_, slow, slow_ts) = begin(rig).await;
     plant(rig, prewrite(&slow, &slow, slow_ts, 1)).await;
 
@@ -53,6 +58,22 @@ async fn known_outcome_is_applied_while_a_slow_client_can_still_commit() {
     };
     commit(&primary, ts).await;
 
+    // Another one dies after the last prewrite of an async commit.
+    let (primary, secondary, ts) = begin(rig).await;
+    for key in [&primary, &secondary] {
+        let secondaries = vec![secondary.clone()];
+        plant(
+            rig,
+            PrewriteRequest {
+                use_async_commit: true,
+                secondaries,
+                ..prewrite(key, &primary, ts, 1)
+            },
+        )
+        .await;
+    }
+
+    assert_eq!(outcome(rig, &secondary).await, Some(Op::Put));
     for n in [0, 1022, 1023, 1024, 2999] {
         assert_eq!(outcome(rig, &keys[n]).await, Some(Op::Put));
     }
