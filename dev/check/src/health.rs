@@ -15,6 +15,9 @@ pub const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// After this time without a request, the target may have recovered unnoticed.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
+/// A store samples its health at this interval, so no verdict can show a younger fault.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Checks health verdicts in both directions. `T` is the target of a request, such as a key range.
 #[derive(Debug)]
 pub struct HealthChecker<T> {
@@ -27,8 +30,10 @@ pub struct HealthChecker<T> {
 struct Outage {
     first: Duration,
     last: Duration,
-    /// The first healthy verdict after [`OUTAGE_MAX`]. It was wrong if a later request fails.
+    /// The first healthy verdict from `visible_at` on. It was wrong if a later request fails.
     healthy_at: Option<Duration>,
+    /// The time from which a verdict must show the outage.
+    visible_at: Duration,
 }
 
 impl<T> Default for HealthChecker<T> {
@@ -49,7 +54,12 @@ impl<T: Ord + Debug> HealthChecker<T> {
     /// Returns a violation if the failure shows that an earlier healthy verdict was wrong.
     pub fn on_failure(&mut self, target: T, sent_at: Duration, now: Duration) -> Verdict {
         let ongoing = self.outages.remove(&target).filter(|it| sent_at <= it.last + GAP_MAX);
-        let outage = ongoing.unwrap_or(Outage { first: now, last: now, healthy_at: None });
+        let outage = ongoing.unwrap_or(Outage {
+            first: now,
+            last: now,
+            healthy_at: None,
+            visible_at: now + OUTAGE_MAX,
+        });
         if let Some(healthy_at) = outage.healthy_at
             && sent_at >= healthy_at
         {
@@ -65,11 +75,12 @@ impl<T: Ord + Debug> HealthChecker<T> {
 
     /// Records the start of a fault. If the fault can affect a target, later failures of that target
     /// say nothing about earlier verdicts, because it may have recovered in between.
-    pub fn on_fault(&mut self, can_affect: impl Fn(&T) -> bool) {
+    pub fn on_fault(&mut self, now: Duration, can_affect: impl Fn(&T) -> bool) {
         self.allow_alarms();
         for (target, outage) in &mut self.outages {
             if can_affect(target) {
                 outage.healthy_at = None;
+                outage.visible_at = outage.visible_at.max(now + SAMPLE_INTERVAL);
             }
         }
     }
@@ -90,7 +101,7 @@ impl<T: Ord + Debug> HealthChecker<T> {
     /// Returns a violation if the verdict is a false alarm.
     pub fn on_verdict(&mut self, now: Duration, problems: &[String]) -> Verdict {
         if problems.is_empty() {
-            for outage in self.outages.values_mut().filter(|it| now >= it.first + OUTAGE_MAX) {
+            for outage in self.outages.values_mut().filter(|it| now >= it.visible_at) {
                 outage.healthy_at.get_or_insert(now);
             }
         } else if let Some(repaired_at) = self.repaired_at
@@ -124,7 +135,7 @@ mod tests {
                 'u' => return checker.on_verdict(now, &["down".to_owned()]).is_ok(),
                 's' => checker.on_success(&"key"),
                 'r' => checker.on_repaired(now),
-                _ => checker.on_fault(|_| false),
+                _ => checker.on_fault(now, |_| false),
             }
             true
         })
@@ -154,17 +165,19 @@ mod tests {
     #[test]
     fn new_fault_excuses_only_outages_that_it_can_cause() {
         let mut checker = after_doubtful_verdict();
-        checker.on_fault(|&target| target == "a");
+        checker.on_fault(OUTAGE_MAX, |&target| target == "a");
         assert!(checker.on_failure("a", OUTAGE_MAX, OUTAGE_MAX).is_ok());
         assert!(checker.on_failure("b", OUTAGE_MAX, OUTAGE_MAX).is_err());
     }
 
     #[test]
-    fn new_fault_excuses_only_earlier_verdicts() {
-        let mut checker = after_doubtful_verdict();
-        checker.on_fault(|_| true);
-        checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
-        assert!(checker.on_failure("a", OUTAGE_MAX, OUTAGE_MAX).is_err());
+    fn new_fault_excuses_only_verdicts_that_cannot_show_it() {
+        for (now, is_excused) in [(OUTAGE_MAX, true), (OUTAGE_MAX + SAMPLE_INTERVAL, false)] {
+            let mut checker = after_doubtful_verdict();
+            checker.on_fault(OUTAGE_MAX, |_| true);
+            checker.on_verdict(now, &[]).unwrap();
+            assert_eq!(checker.on_failure("a", now, now).is_ok(), is_excused);
+        }
     }
 
     #[test]

@@ -372,7 +372,8 @@ impl Cluster {
         let serving = suspect.map(|it| self.world.machines_serving(&self.clients.names()[it.key]));
         let follow_up = self.nemesis.act(&mut self.world, &view, nemesis_action);
         if serving.iter().flatten().any(|machine| self.nemesis.victims().contains(machine)) {
-            self.world.harness.health.on_fault(|&target| Some(target) == suspect);
+            let now = std::time::Duration::from_micros(self.world.now());
+            self.world.harness.health.on_fault(now, |&target| Some(target) == suspect);
         }
 
         match follow_up {
