@@ -98,7 +98,7 @@ groups:
         # The heaviest client can change, which must not restart the wait.
         expr: tinykv_admission_shedding > 0 and on (job, namespace, cluster, instance) min_over_time(max by (job, namespace, cluster, instance) (tinykv_admission_shedding)[2m:15s]) > 0
         labels: { severity: warning }
-        annotations: { summary: "The store {{ $labels.instance }} is shedding load, and its heaviest client is {{ $labels.client }}" }
+        annotations: { summary: "The store {{ $labels.instance }} is overloaded, and its heaviest client is {{ $labels.client }}" }
       - alert: TinykvOldLocks
         expr: max by (job, namespace, cluster) (tinykv_scheduler_health_problem{problem="old_locks"}) > 0
         for: 10m

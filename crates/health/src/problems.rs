@@ -82,7 +82,7 @@ impl ReportedProblem {
             ),
             ProblemKind::ConnectionLimit => ("at its connection limit", CLOSE_CONNECTIONS),
             ProblemKind::Overloaded => (
-                "overloaded and shedding load",
+                "overloaded, so requests wait or are rejected",
                 "reduce the rate or the concurrency of those clients, or add stores",
             ),
             ProblemKind::NoReport => ("no recent health report", CHECK_SCHEDULER),
@@ -122,7 +122,7 @@ mod tests {
         assert!(!reported.kind().is_note());
         assert_eq!(
             reported.finding().message,
-            "store 2: overloaded and shedding load; heaviest clients: 10.0.0.7:4000 (90%), \
+            "store 2: overloaded, so requests wait or are rejected; heaviest clients: 10.0.0.7:4000 (90%), \
              10.0.0.8:4000 (10%)"
         );
     }

@@ -15,6 +15,12 @@ pub enum Error {
     /// The request was misrouted, or the store is busy.
     #[error(transparent)]
     Region(#[from] RegionError),
+    /// Admission control has rejected the request, and the client should not back off and retry.
+    #[error("the store is overloaded")]
+    Overloaded {
+        /// Whether the application gets the error. Otherwise the client resends the request at once.
+        is_final: bool,
+    },
     /// The request's key mode (raw or transactional) differs from the mode that the API v1 cluster
     /// is pinned to.
     #[error("this cluster holds {pinned} data and cannot serve {requested} requests")]
@@ -123,6 +129,7 @@ impl Error {
             }
             Error::KeyModeUnavailable { .. }
             | Error::FlashbackInProgress { .. }
+            | Error::Overloaded { .. }
             | Error::LeaseExpired => ErrorClass::BackOff,
             Error::Engine(error) => error.class(),
             Error::ClusterMismatch { .. }
@@ -162,7 +169,9 @@ impl Error {
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,
             Error::ValueTooLarge { .. } => Code::ValueTooLarge,
             Error::FlashbackNotPrepared(_) | Error::InvalidRequest(_) => Code::InvalidRequest,
-            Error::FlashbackInProgress { .. } | Error::LeaseExpired => Code::ServerIsBusy,
+            Error::FlashbackInProgress { .. } | Error::Overloaded { .. } | Error::LeaseExpired => {
+                Code::ServerIsBusy
+            }
             Error::Engine(error) => error.code(),
         }
     }

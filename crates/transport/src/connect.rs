@@ -121,7 +121,6 @@ impl Connection {
                 } else if *lasted >= limits::TRANSPORT_RETRY_MAX {
                     self.backoff.reset();
                     self.last_logged = None;
-                    *self.shared.counters.last_connection_loss.lock() = Some(Instant::now());
                 }
                 format!("{}: {}", status.code(), status.message())
             }

@@ -2,9 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::time::Instant;
-use types::sync::Mutex;
-
 /// Identifies one transport counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -57,7 +54,6 @@ pub const COUNTERS: usize = Counter::SnapshotBytesReceived as usize + 1;
 #[derive(Debug, Default)]
 pub struct Counters {
     values: [AtomicU64; COUNTERS],
-    pub(crate) last_connection_loss: Mutex<Option<Instant>>,
 }
 
 impl Counters {
@@ -71,10 +67,5 @@ impl Counters {
     /// Returns a counter's current value.
     pub fn get(&self, counter: Counter) -> u64 {
         self.values[counter as usize].load(Ordering::Relaxed)
-    }
-
-    /// Returns when a working connection last broke. Attempts to reach a failed store do not count.
-    pub fn last_connection_loss(&self) -> Option<Instant> {
-        *self.last_connection_loss.lock()
     }
 }

@@ -95,7 +95,7 @@ pub enum ProblemKind {
     NoProber,
     /// A problem that only a newer release knows.
     Unknown,
-    /// The store has been rejecting requests for several seconds, because it is overloaded.
+    /// For several seconds, the store has had a standing queue or has rejected requests.
     Overloaded,
 }
 

@@ -1,8 +1,8 @@
-//! Tests admission control with a surge of impatient clients.
+//! Tests admission control with a surge of clients that have deadlines.
 //!
 //! Each store runs the real controller in front of a model of its write path (`store.rs`). The
 //! clients form an open loop: operations arrive whether or not earlier ones have finished. They
-//! behave like client-go, which sleeps after a rejection, and rolls back every key of a transaction
+//! behave like client-go, which resends a rejected request, and rolls back every key of a transaction
 //! that has timed out. `checker.rs` judges the goodput before, during and after the surge.
 
 mod checker;
@@ -12,7 +12,7 @@ mod store;
 use std::time::Duration;
 
 use runtime::Rng;
-use store_control::admission::{Client, Grant, Kind, MUTANTS, TICK, Work};
+use store_control::admission::{Caller, Client, Grant, Kind, MUTANTS, Rejection, TICK, Work};
 use types::TimeStamp;
 
 use self::{
@@ -48,8 +48,6 @@ struct Operation {
     start_ts: TimeStamp,
     /// The store that leads each key.
     leaders: Vec<usize>,
-    /// Whether a store has admitted the write of each key.
-    is_locked: Vec<bool>,
     /// The number of keys that are not written yet.
     missing: usize,
     was_rejected: bool,
@@ -176,7 +174,6 @@ impl Overload {
             start: self.now,
             start_ts: if self.options.has_transactions { start_ts } else { TimeStamp::ZERO },
             leaders: (0..width).map(|_| index(&mut self.rng, self.stores.len())).collect(),
-            is_locked: vec![false; width],
             missing: width,
             was_rejected: false,
             has_failed: false,
@@ -199,21 +196,10 @@ impl Overload {
         }
 
         operation.has_failed = true;
-        if self.options.has_transactions {
+        if self.options.has_two_phases() {
             count("rollbacks");
             self.send_all(id, Kind::Rollback);
         }
-    }
-
-    /// Ends a heavy transaction. The other roles write one key, and start again.
-    fn abort(&mut self, id: usize) {
-        count("aborts");
-        if self.operations[id].role == Role::Heavy {
-            return self.give_up(id);
-        }
-
-        self.operations[id].start_ts = self.timestamp();
-        self.send_all(id, Kind::New);
     }
 
     /// Returns a start timestamp. The TSO advances its physical time every 50 ms.
@@ -240,56 +226,53 @@ impl Overload {
         let mut work =
             Work::new(Client::new(addr, None, ""), request.kind, Duration::from_micros(self.now));
         work.start_ts = operation.start_ts;
-        work.operation = request.operation as u64;
+        work.operation = (request.operation * self.options.width + request.key) as u64;
         work.is_retry = request.is_retry;
-        if request.kind == Kind::Rollback && operation.is_locked[request.key] {
-            work.kind = Kind::Finishing;
-        }
-        if self.options.states_deadlines
-            && operation.role == Role::Heavy
-            && request.kind == Kind::New
-        {
+        work.is_secondary = request.key > 0;
+        work.caller =
+            if operation.role == Role::Heavy { self.options.caller } else { Caller::Tikv };
+        if work.caller == Caller::Native && request.kind == Kind::New {
             let deadline = operation.start + self.options.timeout();
             work.timeout = Some(Duration::from_micros(deadline.saturating_sub(self.now)));
         }
 
         let store = &mut self.stores[request.store];
-        if work.kind == Kind::Rollback && store.controller.is_needless(&work, request.key as u64) {
-            store.work(self.now, self.options.cost / 20);
-            return;
-        }
-
         if let Some(grant) = store.submit(self.now, work, request) {
-            self.on_decision(request, &work, grant);
+            self.on_decision(request, grant);
         }
         self.dispatch(request.store);
     }
 
     fn dispatch(&mut self, store: usize) {
-        while let Some(((request, work), grant)) = self.stores[store].next(self.now) {
-            self.on_decision(request, &work, grant);
+        while let Some((request, grant)) = self.stores[store].next(self.now) {
+            self.on_decision(request, grant);
         }
     }
 
-    /// Executes an admitted request, or retries a rejected one after client-go's backoff.
-    fn on_decision(&mut self, mut request: Request, work: &Work, grant: Option<Grant>) {
+    /// Executes an admitted request, or reacts to its rejection.
+    fn on_decision(&mut self, request: Request, grant: Result<Grant, Rejection>) {
         let store = &mut self.stores[request.store];
-        if let Some(grant) = grant {
-            self.operations[request.operation].is_locked[request.key] = true;
-            let processed_at = store.work(self.now, self.options.cost);
-            return self.events.schedule(processed_at, Event::Replicate(request, grant, self.now));
-        }
+        let rejection = match grant {
+            Ok(grant) => {
+                let done_at = store.work(self.now, self.options.cost);
+                return self.events.schedule(done_at, Event::Replicate(request, grant, self.now));
+            }
+            Err(rejection) => rejection,
+        };
 
         count("rejections");
         store.work(self.now, self.options.cost / 20);
         self.operations[request.operation].was_rejected = true;
-        if store.controller.is_impatient(work) {
-            store.controller.on_aborted(work, request.key as u64);
-            return self.abort(request.operation);
-        }
-
-        request.is_retry = true;
-        self.events.schedule(self.now + self.rng.range(SECOND..2 * SECOND), Event::Arrive(request));
+        let pause = match rejection {
+            Rejection::Resend => self.rng.range(200..6000),
+            Rejection::BackOff => self.rng.range(SECOND..2 * SECOND),
+            Rejection::Fail => {
+                count("aborts");
+                return self.give_up(request.operation);
+            }
+        };
+        self.events
+            .schedule(self.now + pause, Event::Arrive(Request { is_retry: true, ..request }));
     }
 
     fn on_success(&mut self, request: Request) {
@@ -304,7 +287,7 @@ impl Overload {
         operation.missing -= 1;
         if operation.missing == 0 {
             operation.succeeded_at = Some(self.now);
-            if self.options.has_transactions {
+            if self.options.has_two_phases() {
                 self.send_all(request.operation, Kind::Finishing);
             }
         }

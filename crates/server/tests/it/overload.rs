@@ -3,7 +3,7 @@
 use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
-        BatchRollbackRequest, Context, Mutation, MvccGetByKeyRequest, PrewriteRequest,
+        BatchRollbackRequest, Context, Mutation, PrewriteRequest, PrewriteResponse,
         RawBatchGetRequest, RawPutRequest, RawScanRequest, ResourceControlContext,
     },
     tikvpb::{
@@ -30,7 +30,10 @@ const SCANS: usize = 32;
 const PATIENT_MS: u32 = 60_000;
 
 /// More prewrites than a connection may queue in a store with little memory.
-const PREWRITES: u64 = 4000;
+const PREWRITES: usize = 4000;
+
+/// The source that client-go sends after `SetRequestSourceType("fail_fast")`.
+const FAIL_FAST: &str = "external_fail_fast";
 
 /// Sends commands in one message, and returns each response with the index of its command.
 async fn call(
@@ -129,63 +132,139 @@ async fn operators_see_the_client_that_overloads_a_store() {
     eventually("the recovery", faults, |report| !report.contains("overloaded")).await;
 }
 
-#[tokio::test]
-async fn client_that_never_retries_has_its_transactions_aborted() {
-    let server = cluster_with(ApiMode::V1, |config| config.memory.limit.0 = 64 << 20).await;
-    let context = Some(context(&server, b"").await);
-    let mut client = tikv(&server).await;
+/// A store whose queue overflows in a burst, and transactions that write one key each.
+struct SmallStore {
+    server: Server,
+    client: TikvClient<Channel>,
+    context: Context,
+    last_ts: u64,
+}
 
-    let key = |ts: u64| Bytes::from(ts.to_string());
-    let prewrite = |start_version| {
-        Command::Prewrite(PrewriteRequest {
-            context: context.clone(),
-            mutations: vec![Mutation { key: key(start_version), ..Default::default() }],
-            primary_lock: key(start_version),
-            start_version,
-            lock_ttl: 600_000,
-            ..Default::default()
-        })
-    };
-
-    // Each burst returns one locked and one aborted transaction, if it has both.
-    let mut first_ts = now(&server).await;
-    let mut has_backed_off = false;
-    let burst = async || {
-        first_ts -= PREWRITES;
-        let mut locked = None;
-        let mut aborted = None;
-        for (id, reply) in call(&mut client, (first_ts..first_ts + PREWRITES).map(prewrite)).await {
-            let Reply::Prewrite(response) = reply else { panic!("{reply:?}") };
-            if let Some(error) = response.errors.first() {
-                assert!(has_backed_off && error.retryable.contains("TK5008"), "{error:?}");
-                aborted = Some(first_ts + id);
-            } else if response.region_error.is_some() {
-                has_backed_off = true;
-            } else {
-                locked = Some(first_ts + id);
-            }
-        }
-        locked.zip(aborted)
-    };
-    let (locked, aborted) = eventually("an abort", burst, Option::is_some).await.unwrap();
-
-    // Only the rollback of the aborted prewrite itself may omit its record.
-    for (start_version, key, records) in
-        [(locked, key(locked), 1), (aborted, "delayed".into(), 1), (aborted, key(aborted), 0)]
-    {
-        let keys = vec![key.clone()];
-        let rollback = BatchRollbackRequest {
-            context: context.clone(),
-            start_version,
-            keys,
-            ..Default::default()
-        };
-        let replies = call(&mut client, [Command::BatchRollback(rollback)]).await;
-        let [(_, Reply::BatchRollback(response))] = &replies[..] else { panic!("{replies:?}") };
-        assert!(response.region_error.is_none() && response.error.is_none(), "{response:?}");
-
-        let request = MvccGetByKeyRequest { context: context.clone(), key };
-        let info = client.mvcc_get_by_key(request).await.unwrap().into_inner().info.unwrap();
-        assert_eq!((info.lock, info.writes.len()), (None, records));
+impl SmallStore {
+    async fn start() -> SmallStore {
+        let server = cluster_with(ApiMode::V1, |config| config.memory.limit.0 = 64 << 20).await;
+        let client = tikv(&server).await;
+        let context = context(&server, b"").await;
+        SmallStore { last_ts: now(&server).await, server, client, context }
     }
+
+    /// Returns the prewrite of a new transaction's secondary key.
+    fn prewrite(&mut self, source: &str) -> PrewriteRequest {
+        self.last_ts -= 1;
+        PrewriteRequest {
+            context: Some(Context { request_source: source.into(), ..self.context.clone() }),
+            mutations: vec![Mutation {
+                key: self.last_ts.to_string().into(),
+                ..Default::default()
+            }],
+            primary_lock: "primary".into(),
+            start_version: self.last_ts,
+            lock_ttl: 600_000,
+            txn_size: 1,
+            ..Default::default()
+        }
+    }
+
+    async fn send(&mut self, requests: &[PrewriteRequest]) -> Vec<PrewriteResponse> {
+        let commands = requests.iter().cloned().map(Command::Prewrite);
+        let mut replies = call(&mut self.client, commands).await;
+        replies.sort_by_key(|(id, _)| *id);
+        let response = |(_, reply)| match reply {
+            Reply::Prewrite(response) => response,
+            reply => panic!("{reply:?}"),
+        };
+        replies.into_iter().map(response).collect()
+    }
+
+    /// Sends bursts of patient and fail-fast prewrites on one connection, each followed by `last`.
+    /// Returns a prewrite that has failed. Nothing is retried, as if all callers had given up.
+    async fn overload(&mut self, last: &[PrewriteRequest]) -> PrewriteRequest {
+        let burst = async || {
+            let sources = ["", FAIL_FAST].into_iter().cycle().take(PREWRITES);
+            let mut requests: Vec<_> = sources.map(|source| self.prewrite(source)).collect();
+            requests.extend_from_slice(last);
+
+            let responses = self.send(&requests).await;
+            for response in responses.iter().step_by(2).chain(&responses[PREWRITES..]) {
+                assert_eq!(response.errors, []);
+            }
+            has_failed(&responses[PREWRITES - 1]).then(|| requests.swap_remove(PREWRITES - 1))
+        };
+        eventually("a final error", burst, Option::is_some).await.unwrap()
+    }
+}
+
+fn has_failed(response: &PrewriteResponse) -> bool {
+    response.errors.iter().any(|error| error.retryable.contains("TK5008"))
+}
+
+#[tokio::test]
+async fn only_callers_that_ask_fail_and_their_rollbacks_have_records() {
+    let mut store = SmallStore::start().await;
+    let failed = store.overload(&[]).await;
+
+    let rollback = BatchRollbackRequest {
+        context: failed.context.clone(),
+        start_version: failed.start_version,
+        keys: vec![failed.mutations[0].key.clone()],
+        ..Default::default()
+    };
+    let replies = call(&mut store.client, [Command::BatchRollback(rollback)]).await;
+    let [(_, Reply::BatchRollback(response))] = &replies[..] else { panic!("{replies:?}") };
+    assert!(response.region_error.is_none() && response.error.is_none(), "{response:?}");
+
+    let late = store.send(&[failed]).await;
+    assert!(late[0].errors[0].conflict.is_some(), "{late:?}");
+}
+
+#[tokio::test]
+async fn repeated_prewrite_that_has_taken_effect_never_fails() {
+    let mut store = SmallStore::start().await;
+    let mut committed = PrewriteRequest { try_one_pc: true, ..store.prewrite(FAIL_FAST) };
+    committed.primary_lock = committed.mutations[0].key.clone();
+    let done = [committed, store.prewrite(FAIL_FAST)];
+
+    let responses = store.send(&done).await;
+    assert!(responses[0].one_pc_commit_ts > 0 && responses[1].errors.is_empty(), "{responses:?}");
+    store.overload(&done).await;
+}
+
+#[tokio::test]
+async fn caller_that_fails_fast_waits_for_no_live_lock_after_overload() {
+    let mut store = SmallStore::start().await;
+    let live = store.prewrite("");
+    let mut expired = PrewriteRequest { lock_ttl: 1, ..store.prewrite("") };
+    expired.start_version -= 60_000 << 18;
+
+    let blocked =
+        [(&live, FAIL_FAST), (&live, ""), (&expired, FAIL_FAST)].map(|(holder, source)| {
+            PrewriteRequest { mutations: holder.mutations.clone(), ..store.prewrite(source) }
+        });
+    store.send(&[live, expired]).await;
+    let sees_lock = |response: &PrewriteResponse| response.errors[0].locked.is_some();
+    assert!(store.send(&blocked).await.iter().all(sees_lock));
+
+    store.overload(&[]).await;
+    let responses = store.send(&blocked).await;
+    assert!(has_failed(&responses[0]) && responses[1..].iter().all(sees_lock), "{responses:?}");
+}
+
+#[tokio::test]
+async fn raw_client_asks_to_fail_fast_in_its_user_agent() {
+    let SmallStore { server, context, .. } = SmallStore::start().await;
+    let endpoint = Channel::from_shared(format!("http://{}", server.ready().store().unwrap()));
+    let channel = endpoint.unwrap().user_agent("fail_fast").unwrap().connect().await.unwrap();
+    let mut client = TikvClient::new(channel);
+
+    let put = RawPutRequest {
+        context: Some(context),
+        key: "k".into(),
+        value: "v".into(),
+        ..Default::default()
+    };
+    let burst = async || {
+        let replies = call(&mut client, vec![Command::RawPut(put.clone()); PREWRITES]).await;
+        replies.iter().any(|it| matches!(&it.1, Reply::RawPut(put) if put.error.contains("TK5008")))
+    };
+    eventually("a final error", burst, |has_failed| *has_failed).await;
 }

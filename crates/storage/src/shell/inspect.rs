@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
-use engine::{ColumnFamily, Snapshot};
+use engine::Snapshot;
 use raftstore::lock_table::LockSnapshot;
-use types::{ApiMode, KeyRange, Region, RegionId, RequestContext, key};
+use txn::{Key, Reader};
+use types::{ApiMode, Bytes, KeyRange, Region, RequestContext, TimeStamp, key};
 
 use super::{Storage, View};
 use crate::{
@@ -80,19 +81,30 @@ impl Storage {
         LockSnapshot::new(table.as_deref())
     }
 
-    /// Returns whether this store's replica of `region` has any lock on `user_key`. The result is
-    /// only a hint, because the replica may lag.
+    /// Returns whether transaction `start_ts` has locked or committed `user_key`, or may be doing so.
     ///
     /// # Errors
     ///
-    /// Returns an error if the engine fails.
-    pub fn seems_locked(&self, region: RegionId, user_key: &[u8]) -> Result<bool> {
-        let stored = key::encode(user_key);
-        let table = self.raft().views().find(region).and_then(|view| view.locks);
-        if table.is_some_and(|table| table.get(&stored).is_some()) {
+    /// Returns the same errors as a raw read.
+    pub async fn may_have_written(
+        &self,
+        ctx: &RequestContext,
+        user_key: &Bytes,
+        start_ts: TimeStamp,
+    ) -> Result<bool> {
+        // A command holds its latch until it is applied, so this check must precede the snapshot.
+        if self.inner().executor().latches.is_in_use(user_key) {
             return Ok(true);
         }
-        Ok(self.view()?.into_snapshot().get(ColumnFamily::Lock, &stored)?.is_some())
+
+        let key = Key::new(user_key.clone());
+        let find = |snapshot: &dyn Snapshot, _: &Region| {
+            let mut reader = Reader::new(snapshot);
+            let lock = reader.load_lock_for(&key, start_ts)?;
+            let is_locked = lock.is_some_and(|lock| lock.start_ts == start_ts);
+            Ok(is_locked || reader.txn_record(&key, start_ts)?.commit_ts().is_some())
+        };
+        self.txn_inspect(ctx, find).await
     }
 
     fn inspect<T>(

@@ -47,6 +47,11 @@ impl LatchTable {
         latched
     }
 
+    /// Returns whether a command on `key` is running.
+    pub(super) fn is_in_use(&self, key: &[u8]) -> bool {
+        self.0.lock().latches.is_in_use(key)
+    }
+
     /// Waits for the commands that now hold or await a latch in `range`.
     pub(super) async fn drain(&self, range: &KeyRange) {
         let keys = self.0.lock().latches.held_in(range);

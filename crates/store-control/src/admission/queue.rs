@@ -9,28 +9,24 @@ use std::{
 use types::marks::mutant;
 
 use super::{
-    BURST_MAX, Kind, Now, Work,
+    Kind, Work,
     fair_queue::{Change, FairQueue, Rank, Share},
+    work::OperationId,
 };
-
-/// How long a lane counts as shedding after a rejection. Until then, a new queue is not a burst.
-const SHEDDING_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     entries: BTreeMap<u64, Box<Entry<T>>>,
-    /// The number of entries that are background work.
-    background: usize,
     last_id: u64,
     order: FairQueue,
-    deadlines: BTreeSet<(Duration, u64)>,
-    /// The requests that overload may shed, by the time from which it does.
-    sheddable: BTreeSet<(Duration, u64)>,
-    /// The time at which `sheddable` was last empty, unless the lane was shedding then.
-    standing_since: Duration,
-    /// The lane counts as shedding until this time.
-    shedding_until: Duration,
-    free_slots: u64,
+    /// All entries, by the time at which they are rejected.
+    time_limits: BTreeSet<(Duration, u64)>,
+    /// The entries that are not background work, by their arrival.
+    foreground: BTreeSet<(Duration, u64)>,
+    /// The prewrites of secondary keys, which their rollbacks can cancel.
+    secondaries: BTreeMap<OperationId, u64>,
+    capacity: u64,
+    used_slots: u64,
     slots_by_connection: BTreeMap<SocketAddr, u64>,
 }
 
@@ -39,22 +35,21 @@ struct Entry<T> {
     work: Work,
     shares: [Share; 4],
     rank: Rank,
-    shed_at: Option<Duration>,
+    reject_at: Duration,
     waiter: T,
 }
 
 impl<T> Queue<T> {
-    pub(super) fn new(slots: u64) -> Queue<T> {
+    pub(super) fn new(capacity: u64) -> Queue<T> {
         Queue {
             entries: BTreeMap::new(),
-            background: 0,
             last_id: 0,
             order: FairQueue::default(),
-            deadlines: BTreeSet::new(),
-            sheddable: BTreeSet::new(),
-            standing_since: Duration::ZERO,
-            shedding_until: Duration::ZERO,
-            free_slots: slots,
+            time_limits: BTreeSet::new(),
+            foreground: BTreeSet::new(),
+            secondaries: BTreeMap::new(),
+            capacity,
+            used_slots: 0,
             slots_by_connection: BTreeMap::new(),
         }
     }
@@ -67,46 +62,44 @@ impl<T> Queue<T> {
         self.entries.is_empty()
     }
 
-    pub(super) fn has_foreground(&self) -> bool {
-        self.entries.len() > self.background
+    /// Returns the arrival of the oldest request that is not background work.
+    pub(super) fn oldest_foreground(&self) -> Option<Duration> {
+        self.foreground.first().map(|(arrival, _)| *arrival)
     }
 
-    pub(super) fn is_shedding(&self, now: Duration) -> bool {
-        now < self.shedding_until
-    }
-
-    /// Queues a request, or returns its waiter if there is no space for it. Overload may shed the
-    /// request from `shed_at`.
+    /// Queues a request, or returns its waiter if there is no space for it.
     pub(super) fn push(
         &mut self,
-        now: Now,
         work: Work,
-        shed_at: Option<Duration>,
+        order: u64,
+        reject_at: Duration,
         waiter: T,
     ) -> Result<(), T> {
-        // A connection must leave as much free as it holds, so that a new client always finds space.
+        // A connection must leave about as much free as it holds, so that a new client finds space.
         let held = self.slots_by_connection.get(&work.client.addr).copied().unwrap_or(0);
-        let reserve = if work.is_finishing() { held / 4 } else { held };
-        if work.slots() + reserve > self.free_slots {
+        let reserve = match work.kind {
+            Kind::Finishing | Kind::Rollback => held / 4,
+            Kind::New | Kind::Patient => held,
+            Kind::Background => 2 * held,
+        };
+        if self.used_slots + work.slots() + reserve > self.capacity {
             return Err(waiter);
         }
-        self.background += usize::from(work.kind == Kind::Background);
-        self.free_slots -= work.slots();
+        self.used_slots += work.slots();
         self.slots_by_connection.insert(work.client.addr, held + work.slots());
 
         self.last_id += 1;
         let id = self.last_id;
-        let is_shedding = self.is_shedding(now.monotonic);
-        if self.sheddable.is_empty() && !is_shedding {
-            self.standing_since = now.monotonic;
+        self.time_limits.insert((reject_at, id));
+        if work.kind != Kind::Background {
+            self.foreground.insert((work.arrival, id));
+            self.secondaries.extend(work.is_secondary.then(|| (work.operation_id(), id)));
         }
-        self.sheddable.extend(shed_at.map(|at| (at, id)));
-        self.deadlines.insert((work.deadline(), id));
 
         let shares = work.shares();
-        let rank = Rank { is_new: !work.is_finishing(), order: work.order(now, is_shedding), id };
+        let rank = Rank { is_new: !work.is_finishing(), order, id };
         self.order.update(&shares, Change::Insert(rank), 0);
-        self.entries.insert(id, Box::new(Entry { work, shares, rank, shed_at, waiter }));
+        self.entries.insert(id, Box::new(Entry { work, shares, rank, reject_at, waiter }));
         Ok(())
     }
 
@@ -116,23 +109,22 @@ impl<T> Queue<T> {
         Some(self.remove(id, self.entries[&id].work.cost))
     }
 
-    /// Removes a request that must be rejected.
+    /// Removes a request that has reached its time limit.
     pub(super) fn pop_late(&mut self, now: Duration) -> Option<(Work, T)> {
-        let &(deadline, id) = self.deadlines.first()?;
-        if now >= deadline {
-            return Some(self.remove(id, 0));
-        }
+        let &(reject_at, id) = self.time_limits.first()?;
+        (now >= reject_at && !mutant!("admission_never_sheds")).then(|| self.remove(id, 0))
+    }
 
-        // Shedding makes way for newer requests. Without any, it would only leave the store idle.
-        let &(earliest, id) = self.sheddable.first()?;
-        let &(latest, _) = self.sheddable.last()?;
-        let is_overloaded = now >= self.standing_since + BURST_MAX && now < latest;
-        if !is_overloaded || now < earliest || mutant!("admission_never_sheds") {
-            return None;
-        }
+    /// Makes the waiting prewrite of `rollback` late. Returns false unless there is one of a secondary.
+    pub(super) fn cancel_prewrite(&mut self, rollback: &Work) -> bool {
+        let Some(id) = self.secondaries.remove(&rollback.operation_id()) else { return false };
+        let entry = self.entries.get_mut(&id).expect("an indexed request should be queued");
+        self.time_limits.remove(&(std::mem::take(&mut entry.reject_at), id));
+        self.time_limits.insert((entry.reject_at, id));
 
-        self.shedding_until = now + SHEDDING_MIN;
-        Some(self.remove(id, 0))
+        // The caller has left, perhaps after a conflict, so this rejection is no sign of overload.
+        entry.work.kind = Kind::Background;
+        true
     }
 
     pub(super) fn charge(&mut self, work: &Work, cost: u64) {
@@ -144,17 +136,22 @@ impl<T> Queue<T> {
         self.slots_by_connection.retain(|_, slots| *slots > 0);
     }
 
+    pub(super) fn assert_invariants(&self) {
+        assert_eq!(self.time_limits.len(), self.len(), "every request has one time limit");
+        assert_eq!(self.order.peek().is_none(), self.is_empty(), "a waiting request can be served");
+        assert_eq!(self.used_slots == 0, self.is_empty(), "only waiting requests hold slots");
+        assert!(self.used_slots <= self.capacity, "the queue exceeds its memory");
+    }
+
     fn remove(&mut self, id: u64, cost: u64) -> (Work, T) {
         let entry = self.entries.remove(&id).expect("an indexed request should be queued");
-        let Entry { work, shares, rank, shed_at, waiter } = *entry;
+        let Entry { work, shares, rank, reject_at, waiter } = *entry;
         self.order.update(&shares, Change::Remove(rank), cost);
-        self.deadlines.remove(&(work.deadline(), id));
-        if let Some(at) = shed_at {
-            self.sheddable.remove(&(at, id));
-        }
+        self.time_limits.remove(&(reject_at, id));
+        self.foreground.remove(&(work.arrival, id));
+        self.secondaries.remove(&work.operation_id());
 
-        self.background -= usize::from(work.kind == Kind::Background);
-        self.free_slots += work.slots();
+        self.used_slots -= work.slots();
         let held = self.slots_by_connection.get_mut(&work.client.addr);
         *held.expect("a queued request should hold slots") -= work.slots();
         (work, waiter)

@@ -1,6 +1,6 @@
 //! Tests the order, the time limits and the window of the controller.
 
-use std::{net::SocketAddr, ops::Range};
+use std::net::SocketAddr;
 
 use types::TimeStamp;
 
@@ -40,7 +40,8 @@ impl BusyLane {
         BusyLane { controller, grant }
     }
 
-    fn push(&mut self, name: &'static str, work: Work) -> bool {
+    fn push(&mut self, name: &'static str, mut work: Work) -> bool {
+        self.controller.observe(&mut work);
         assert!(self.controller.try_admit(Lane::Read, &work).is_none());
         self.controller.enqueue(at(work.arrival.as_millis() as u64), Lane::Read, work, name).is_ok()
     }
@@ -49,7 +50,7 @@ impl BusyLane {
         let serve_one = |_| {
             self.controller.release(self.grant.take().unwrap(), None);
             let (name, grant) = self.controller.next(at(0), Lane::Read).unwrap();
-            self.grant = grant;
+            self.grant = grant.ok();
             name
         };
         (0..count).map(serve_one).collect()
@@ -116,50 +117,116 @@ fn light_client_overtakes_a_backlog() {
 }
 
 #[test]
-fn only_a_standing_queue_sheds_and_patient_requests_wait_longer() {
-    let mut lane = BusyLane::new(LIMITS);
-    lane.push("commit", work(Kind::Finishing, 0));
-    lane.push("first", work(Kind::New, 100));
-    lane.push("second", work(Kind::New, 400));
-    assert_eq!(lane.rejected(599), [""; 0]);
-    assert_eq!(lane.rejected(600), ["first"]);
-    assert_eq!(lane.rejected(3000), [""; 0], "no newer request is waiting");
+fn request_alone_determines_its_rejection() {
+    use Rejection::*;
 
-    lane.push("retry", Work { is_retry: true, ..work(Kind::New, 3000) });
-    lane.push("4 s", Work { timeout: Some(ms(4000)), ..work(Kind::New, 3000) });
-    lane.push("redirected", Work { is_retry: true, operation: 7, ..work(Kind::New, 4900) });
-    assert_eq!(lane.rejected(4999), ["second"]);
-    assert_eq!(lane.rejected(5000), ["4 s"]);
+    let go = Work { caller: Caller::Tikv, start_ts: TimeStamp(7), ..work(Kind::New, 0) };
+    let fast = Work { caller: Caller::FailFast, ..go };
+    for (request, wait_ms, rejection) in [
+        (go, 400, Resend),
+        (Work { cost: 9, ..go }, 16_400, Resend),
+        (Work { cost: 900, ..go }, 20_000, Resend),
+        (Work { kind: Kind::Patient, ..go }, 5000, Resend),
+        (Work { timeout: Some(ms(200)), ..go }, 150, Resend),
+        (Work { timeout: Some(ms(4000)), caller: Caller::Native, ..go }, 3000, BackOff),
+        (fast, 400, Fail),
+        (Work { kind: Kind::Finishing, ..fast }, 20_000, Resend),
+        (Work { start_ts: TimeStamp::ZERO, ..fast }, 400, Resend),
+    ] {
+        // Other callers on the same connection give up, and never retry.
+        for others in [0, 100] {
+            let mut lane = BusyLane::new(LIMITS);
+            for operation in 1..=others {
+                lane.push("other", Work { operation, timeout: Some(ms(0)), ..fast });
+            }
+            assert_eq!(lane.rejected(0).len() as u64, others);
 
-    lane.push("third", work(Kind::New, 5900));
-    assert_eq!(lane.rejected(5999), ["redirected"]);
-    assert_eq!(lane.rejected(6000), ["retry"]);
-    assert_eq!(lane.rejected(20_000), ["commit"]);
-}
-
-#[test]
-fn rollbacks_without_locks_wait_by_region_after_overload() {
-    let mut lane = BusyLane::new(LIMITS);
-    lane.push("late", Work { timeout: Some(ms(1)), ..work(Kind::New, 0) });
-    assert_eq!(lane.rejected(1), ["late"]);
-
-    for (name, region) in [("b", 2), ("a", 1), ("b", 2), ("a", 1)] {
-        lane.push(name, Work { region, ..work(Kind::Rollback, 10) });
+            let wait_ms = if others > 0 && rejection == Fail { 150 } else { wait_ms };
+            lane.push("", request);
+            assert_eq!(lane.rejected(wait_ms - 1), [""; 0], "{request:?}");
+            let (_, decision) = lane.controller.next(at(wait_ms), Lane::Read).unwrap();
+            assert_eq!(decision.err(), Some(rejection), "{request:?}");
+        }
     }
-    lane.push("awaited", Work { timeout: Some(ms(1000)), ..work(Kind::Rollback, 20) });
-    assert_eq!(lane.serve(5), ["awaited", "a", "a", "b", "b"]);
 }
 
 #[test]
-fn clients_do_not_wait_for_background_writes() {
-    let mut controller = Controller::new(LIMITS);
-    let import = work(Kind::Background, 0);
-    while controller.try_admit(Lane::Write, &import).is_some() {}
+fn retry_keeps_its_age() {
+    let mut lane = BusyLane::new(LIMITS);
+    lane.push("first", work(Kind::New, 10));
+    assert_eq!(lane.rejected(1010), ["first"]);
 
-    controller.enqueue(at(1), Lane::Write, work(Kind::New, 1), "put").unwrap();
-    controller.enqueue(at(2), Lane::Write, work(Kind::Background, 2), "import").unwrap();
-    assert!(matches!(controller.next(at(2), Lane::Write), Some(("put", Some(_)))));
-    assert!(controller.next(at(2), Lane::Write).is_none());
+    let retry = Work { is_retry: true, ..work(Kind::New, 1020) };
+    lane.push("redirected", Work { operation: 7, ..retry });
+    lane.push("another host", Work { client: client(2, 1, None, ""), ..retry });
+    lane.push("retry", retry);
+    assert_eq!(lane.serve(1), ["retry"]);
+}
+
+#[test]
+fn only_rollbacks_of_rejected_secondaries_are_delayed() {
+    let prewrite = Work { is_secondary: true, ..work(Kind::New, 0) };
+    let rollback = work(Kind::Rollback, 0);
+    let kind = |rejected: Work, later: &[Work]| {
+        let mut controller = saturated();
+        controller.enqueue(at(0), Lane::Write, rejected, ()).unwrap_err();
+        let mut later = later.to_vec();
+        for work in &mut later {
+            controller.observe(work);
+        }
+        later.last().unwrap().kind
+    };
+
+    assert_eq!(kind(prewrite, &[rollback]), Kind::Background);
+    assert_eq!(kind(Work { is_secondary: false, ..prewrite }, &[rollback]), Kind::Rollback);
+    assert_eq!(kind(prewrite, &[Work { operation: 7, ..rollback }]), Kind::Rollback);
+    assert_eq!(kind(prewrite, &[Work { timeout: Some(ms(9)), ..rollback }]), Kind::Rollback);
+    assert_eq!(kind(prewrite, &[Work { is_retry: true, ..prewrite }, rollback]), Kind::Rollback);
+}
+
+#[test]
+fn rollback_ends_the_wait_of_its_prewrite() {
+    let mut controller = Controller::new(LIMITS);
+    while controller.try_admit(Lane::Write, &work(Kind::New, 0)).is_some() {}
+    for operation in [1, 2] {
+        let prewrite = Work { operation, is_secondary: true, ..work(Kind::New, 0) };
+        controller.enqueue(at(0), Lane::Write, prewrite, operation).unwrap();
+    }
+    controller.tick(ms(200), BUSY);
+
+    let mut rollback = Work { operation: 2, ..work(Kind::Rollback, 200) };
+    controller.observe(&mut rollback);
+    assert_eq!(rollback.kind, Kind::Background);
+    assert!(matches!(controller.next(at(200), Lane::Write), Some((2, Err(_)))));
+    assert!(controller.next(at(200), Lane::Write).is_none() && !controller.is_recovering());
+}
+
+#[test]
+fn background_writes_fill_the_window_only_while_alone() {
+    let admitted = |controller: &mut Controller<()>, kind| {
+        std::iter::from_fn(|| controller.try_admit(Lane::Write, &work(kind, 0))).count() as u64
+    };
+    let mut controller = Controller::new(LIMITS);
+    assert_eq!(admitted(&mut controller, Kind::Background), window::INITIAL);
+    assert_eq!(admitted(&mut controller, Kind::New), window::INITIAL);
+
+    let mut controller = Controller::new(LIMITS);
+    let _put = controller.try_admit(Lane::Write, &work(Kind::New, 0));
+    assert_eq!(admitted(&mut controller, Kind::Background), window::INITIAL / 4);
+}
+
+#[test]
+fn standing_queue_is_reported_without_rejections() {
+    for (kind, is_reported) in [(Kind::Finishing, true), (Kind::Background, false)] {
+        let mut lane = BusyLane::new(LIMITS);
+        lane.push("", work(kind, 0));
+        for second in 0..=5 {
+            assert_eq!(lane.controller.overload(ms(1000 * second)), None);
+            lane.controller.tick(ms(1000 * second), BUSY);
+        }
+        assert_eq!(lane.controller.overload(ms(5000)).is_some(), is_reported);
+        assert_eq!(lane.rejected(5000), [""; 0]);
+    }
 }
 
 #[test]
@@ -205,82 +272,54 @@ fn saturated() -> Controller<()> {
     controller
 }
 
-/// Misroutes `pattern` in each tick of `period_ms`, and returns the ticks that had a rejection.
-fn misroute(controller: &mut Controller<()>, period_ms: Range<u64>, pattern: &[Work]) -> Vec<u64> {
-    let has_rejection = |&now_ms: &u64| {
-        controller.tick(ms(now_ms), BUSY);
-        let mut has_rejection = false;
-        for work in pattern {
-            controller.observe(work);
-            has_rejection |= controller.shed_misrouted(at(now_ms), Lane::Write, work);
-        }
-        has_rejection
-    };
-    period_ms.step_by(50).filter(has_rejection).collect()
+#[test]
+fn full_queue_makes_a_patient_caller_back_off() {
+    for (caller, rejection) in
+        [(Caller::Tikv, Rejection::BackOff), (Caller::FailFast, Rejection::Fail)]
+    {
+        let write = Work { caller, ..work(Kind::New, 0) };
+        assert_eq!(saturated().enqueue(at(0), Lane::Write, write, ()), Err(((), rejection)));
+    }
 }
 
 #[test]
-fn storm_is_shed_for_limited_periods_after_overload() {
-    let first = work(Kind::New, 0);
-    let retry = Work { is_retry: true, ..first };
-    let mut idle = Controller::new(LIMITS);
-    assert_eq!(misroute(&mut idle, 0..10_000, &[first, retry]), [0; 0]);
-    assert!(idle.is_recovering(ms(10_000)));
-
-    let recovering = || {
+fn only_a_connection_that_ignores_its_redirect_backs_off() {
+    let second_answer = |has_shed: bool, second: Work, leader| {
         let mut controller = saturated();
-        controller.enqueue(at(0), Lane::Write, first, ()).unwrap_err();
-        controller
+        if has_shed {
+            controller.enqueue(at(0), Lane::Write, work(Kind::New, 0), ()).unwrap_err();
+        }
+        assert_eq!(controller.check_redirect(at(0), &work(Kind::New, 0), PeerId(1)), Ok(()));
+        controller.check_redirect(at(second.arrival.as_millis() as u64), &second, PeerId(leader))
     };
-    for (reason, pattern) in [
-        ("redirects work", [first, first]),
-        ("the client states its deadline", [Work { timeout: Some(ms(500)), ..first }, retry]),
-        ("commits must finish", [work(Kind::Finishing, 0), retry]),
+
+    let again = work(Kind::New, 1000);
+    assert_eq!(second_answer(true, again, 1), Err(Rejection::BackOff));
+    assert_eq!(second_answer(false, again, 1), Ok(()), "there was no overload");
+    assert_eq!(second_answer(true, again, 2), Ok(()), "the leader has moved");
+    for other in [
+        Work { client: client(1, 2, None, ""), ..again },
+        Work { region: 2, ..again },
+        Work { kind: Kind::Finishing, ..again },
+        Work { timeout: Some(ms(500)), ..again },
+        work(Kind::New, 100),
+        work(Kind::New, 5000),
     ] {
-        assert_eq!(misroute(&mut recovering(), 0..10_000, &pattern), [0; 0], "{reason}");
+        assert_eq!(second_answer(true, other, 1), Ok(()), "{other:?}");
     }
-
-    let mut controller = recovering();
-    controller.on_failover(ms(0));
-    let ticks = misroute(&mut controller, 0..13_000, &[first, retry]);
-    assert_eq!(ticks, Vec::from_iter((10_000..12_500).step_by(50)));
-    assert!(controller.is_impatient(&first));
-
-    let ticks = misroute(&mut controller, 13_000..90_000, &[first, retry]);
-    assert!(ticks.last().is_some_and(|last| ms(*last) < RECOVERY), "{ticks:?}");
 }
 
 #[test]
-fn client_is_impatient_until_a_rejected_transaction_returns() {
-    let prewrite = |ts, arrival_ms| Work {
-        start_ts: TimeStamp(ts),
-        operation: ts,
-        ..work(Kind::New, arrival_ms)
-    };
+fn store_recovers_for_a_minute_and_then_needs_no_ticks() {
     let mut controller = saturated();
-    for ts in [1, 1, 2, 2, 3, 3, 4, 5] {
-        controller.enqueue(at(0), Lane::Write, prewrite(ts, 0), ()).unwrap_err();
+    controller.enqueue(at(0), Lane::Write, work(Kind::New, 0), ()).unwrap_err();
+    for second in 0..=62 {
+        controller.tick(ms(1000 * second), BUSY);
+        assert_eq!(
+            (controller.is_recovering(), controller.is_active()),
+            (second < 61, second < 62)
+        );
     }
-    assert!(!controller.is_impatient(&prewrite(9, 5000)), "a few may have met conflicts");
-
-    controller.enqueue(at(0), Lane::Write, prewrite(6, 0), ()).unwrap_err();
-    controller.observe(&Work { is_retry: true, ..prewrite(6, 10) });
-    assert!(!controller.is_impatient(&prewrite(9, 1999)), "the backoff has not ended");
-
-    let next = prewrite(9, 2000);
-    assert!(controller.is_impatient(&next));
-    for other in [
-        Work { is_retry: true, ..next },
-        Work { kind: Kind::Finishing, ..next },
-        Work { timeout: Some(ms(500)), ..next },
-        Work { client: client(1, 2, None, ""), ..next },
-    ] {
-        assert!(!controller.is_impatient(&other), "{other:?}");
-    }
-
-    // The retry may use another connection of the same process.
-    controller.observe(&Work { client: client(1, 2, None, ""), ..prewrite(3, 2000) });
-    assert!(!controller.is_impatient(&next));
 }
 
 #[test]
@@ -291,13 +330,12 @@ fn stuck_writes_leave_the_window_and_ticks_end() {
     assert!(controller.is_active());
 
     for tick in 0..50 {
-        assert!(controller.is_active());
         controller.tick(TICK * tick, BUSY);
-        if let Some(grant) = controller.try_admit(Lane::Write, &write) {
-            controller.release(grant, None);
+        if controller.try_admit(Lane::Write, &Work { arrival: TICK * tick, ..write }).is_some() {
+            break;
         }
+        assert!(controller.is_active() && tick < 49);
     }
-    assert!(controller.try_admit(Lane::Write, &write).is_some());
 
     for grant in stuck {
         controller.release(grant, None);
@@ -310,16 +348,16 @@ fn stuck_writes_leave_the_window_and_ticks_end() {
 fn window_is_small_only_beside_light_clients() {
     let final_window = |other_requests_per_tick: u64, load: Load| {
         let mut controller = Controller::<()>::new(LIMITS);
-        let heavy = work(Kind::New, 0);
         for tick in 0..100 {
+            let mut heavy = work(Kind::New, 50 * u64::from(tick));
             let grants: Vec<_> =
                 (0..100).filter_map(|_| controller.try_admit(Lane::Write, &heavy)).collect();
             for grant in grants {
-                controller.observe(&heavy);
+                controller.observe(&mut heavy);
                 controller.release(grant, Some(ms(1)));
             }
             for _ in 0..other_requests_per_tick {
-                controller.observe(&Work { client: client(1, 2, None, ""), ..heavy });
+                controller.observe(&mut Work { client: client(1, 2, None, ""), ..heavy });
             }
             controller.tick(TICK * tick, load);
         }
@@ -330,20 +368,4 @@ fn window_is_small_only_beside_light_clients() {
     assert!(final_window(50, BUSY) >= 200, "an equal client is not light");
     assert!(final_window(1, BUSY) <= 32);
     assert!(final_window(0, Load { has_light_clients: true, ..BUSY }) <= 32);
-}
-
-#[test]
-fn retry_of_an_aborted_prewrite_cannot_outlive_its_rollback() {
-    let mut controller = Controller::<()>::new(LIMITS);
-    let txn = Work { start_ts: TimeStamp(7), ..work(Kind::New, 0) };
-    controller.on_aborted(&txn, 1);
-    controller.on_aborted(&txn, 2);
-
-    // The retry arrives first, and may take locks.
-    assert!(controller.may_retry(&txn, 1));
-    assert!(!controller.is_needless(&txn, 1));
-
-    // The rollback arrives first.
-    assert!(controller.is_needless(&txn, 2));
-    assert!(!controller.may_retry(&txn, 2));
 }

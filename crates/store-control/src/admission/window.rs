@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use types::marks::mutant;
 
-use super::{Kind, Lane, Work};
+use super::{Kind, Lane, State, Work};
 
 /// The window of writes after an idle period.
 pub(super) const INITIAL: u64 = 128;
@@ -16,8 +16,8 @@ pub(super) const INITIAL: u64 = 128;
 /// The smallest window of writes. Fewer writes would share too few fsyncs and messages.
 const MIN: u64 = 80;
 
-/// The same limit while impatient clients wait.
-const IMPATIENT_MIN: u64 = 48;
+/// The same limit after overload. Larger batches keep a flush from restarting the overload.
+const RECOVERING_MIN: u64 = 144;
 
 /// The same limit while light clients are present.
 const LIGHT_MIN: u64 = 32;
@@ -97,6 +97,7 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(lane: Lane, size: u64) -> Window {
+        assert!(size > 0, "an empty window admits nothing");
         Window {
             lane,
             size,
@@ -122,12 +123,15 @@ impl Window {
         self.turnover
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.in_flight() >= self.size
-    }
-
-    pub(super) fn is_full_of_foreground(&self) -> bool {
-        self.in_flight() - self.background[0] - self.background[1] >= self.size
+    /// Clients never wait for background writes. Those fill the window only while they are alone.
+    pub(super) fn has_room(&self, is_foreground: bool) -> bool {
+        let background = self.background[0] + self.background[1];
+        let foreground = self.in_flight() - background;
+        if is_foreground {
+            foreground < self.size
+        } else {
+            self.in_flight() < self.size && (foreground == 0 || background < self.size.div_ceil(4))
+        }
     }
 
     /// Returns whether a light client's write may exceed the window. A read's cost is not known yet.
@@ -174,7 +178,7 @@ impl Window {
     }
 
     /// Resizes the window at a tick.
-    pub(super) fn adapt(&mut self, now: Duration, load: Load, has_impatient_clients: bool) {
+    pub(super) fn adapt(&mut self, now: Duration, load: Load, state: State) {
         let in_flight = self.in_flight();
         let peak = std::mem::replace(&mut self.peak, in_flight);
         let released = std::mem::take(&mut self.released);
@@ -182,8 +186,8 @@ impl Window {
 
         let (delay, size_min) = if load.has_light_clients {
             (LIGHT_DELAY_TARGET, LIGHT_MIN)
-        } else if has_impatient_clients {
-            (DELAY_TARGET, IMPATIENT_MIN)
+        } else if matches!(state, State::Recovering { .. }) {
+            (DELAY_TARGET, RECOVERING_MIN)
         } else {
             (DELAY_TARGET, MIN)
         };

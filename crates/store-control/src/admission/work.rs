@@ -1,13 +1,13 @@
-//! Describes a request to the controller, and derives its place in the queue and its time limits.
+//! Describes a request to the controller, and derives its place, its time limit and its rejection.
 
 use std::{
     fmt,
     hash::{DefaultHasher, Hash, Hasher},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
-use types::{TimeStamp, marks::mutant};
+use types::{RegionError, TimeStamp, limits, marks::mutant};
 
 use super::{
     Now,
@@ -18,7 +18,7 @@ use super::{
 pub const COST_BYTES: u64 = 2 << 10;
 
 /// A read costs 1 for each this much time in the read pool.
-pub const COST_TIME: Duration = Duration::from_micros(100);
+pub(super) const COST_TIME: Duration = Duration::from_micros(100);
 
 /// The most that one request takes of a window or a queue. The memory quotas bound larger ones.
 const SLOTS_MAX: u64 = 32;
@@ -26,23 +26,21 @@ const SLOTS_MAX: u64 = 32;
 /// Raw requests have no timestamp, so those that arrive in the same epoch count as one operation.
 const EPOCH_MS: u64 = 50;
 
-/// Background writes that arrive in the same round are ordered by their regions.
-const ROUND_MS: u64 = 2000;
+/// How long a first attempt may wait. A stream cannot cancel a request, so only a rejection shows
+/// whether the caller is still there. A caller that fails fast gets its error within a second.
+const FIRST_WAIT: Duration = Duration::from_millis(400);
 
-/// How long a first attempt with an unknown deadline may wait under overload. A client with a
-/// deadline of a second then gets either a result or a rejection in time.
-const FIRST_WAIT_MAX: Duration = Duration::from_millis(400);
+/// The limit for a caller that fails fast once the lane is shedding. A longer queue would only make
+/// its survivors late.
+const SHEDDING_WAIT: Duration = Duration::from_millis(150);
 
-/// The same limit once the lane is shedding. A longer queue would only make its survivors late.
-const SHEDDING_WAIT_MAX: Duration = Duration::from_millis(250);
+/// The limit for patient requests and long reads.
+const PATIENT_WAIT: Duration = Duration::from_secs(5);
 
-/// The same limit for long reads. One query keeps a dozen of them waiting.
-const LONG_READ_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The extra wait for each further slot. A large request costs more to resend, and is often bulk work.
+const SLOT_WAIT: Duration = Duration::from_secs(2);
 
-/// The same limit for patient clients. It bounds the time to recover if they give up after all.
-const RETRY_WAIT_MAX: Duration = Duration::from_secs(3);
-
-/// How long any request with an unknown deadline may wait. client-go gives up after 30 s.
+/// How long any request without a timeout may wait. client-go ends an attempt after 30 s.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A resource for which requests queue. No request waits for the requests of another lane.
@@ -66,14 +64,48 @@ impl Lane {
 pub enum Kind {
     /// The first attempt of new work.
     New,
-    /// New work of a client that is known to wait, for example because it keeps retrying.
+    /// New work that has returned after a rejection, or that belongs to a long operation.
     Patient,
     /// Work for a transaction that holds locks, such as a commit, a heartbeat or lock resolution.
     Finishing,
-    /// A rollback that finds no lock. It is background work after overload, and else finishing work.
+    /// A rollback. It is finishing work, unless the store has rejected its prewrite.
     Rollback,
     /// A backup, an import or GC.
     Background,
+}
+
+/// What a request says about its caller. The store never infers this from behaviour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// tinykv's own client, or a worker of the store.
+    Native,
+    /// One of TiKV's clients. They sleep for a second or more after `ServerIsBusy`.
+    Tikv,
+    /// An application on such a client that has asked for an error instead of a long wait.
+    FailFast,
+}
+
+/// What the client of a rejected request should do. The request has had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// Send the request again without a pause, if its caller is still waiting.
+    Resend,
+    /// Send the request again after a pause.
+    BackOff,
+    /// Return an error to the application.
+    Fail,
+}
+
+impl From<Rejection> for storage::Error {
+    fn from(rejection: Rejection) -> storage::Error {
+        let error = storage::Error::Overloaded { is_final: rejection == Rejection::Fail };
+        if rejection != Rejection::BackOff {
+            return error;
+        }
+
+        let reason = error.to_string();
+        RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
+    }
 }
 
 /// The priority of a request or a resource group. Each level gets four times the share of the last.
@@ -124,11 +156,16 @@ impl fmt::Display for Client {
     }
 }
 
+/// [`Work::operation`] and its host. The next request of an operation may use another connection.
+pub(super) type OperationId = (u64, IpAddr);
+
 /// A request, as the controller sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
     /// The sender.
     pub client: Client,
+    /// The type of the sender.
+    pub caller: Caller,
     /// What the request does.
     pub kind: Kind,
     /// The request's own priority.
@@ -139,15 +176,17 @@ pub struct Work {
     pub region: u64,
     /// The start timestamp of the request's transaction, or zero if there is none.
     pub start_ts: TimeStamp,
-    /// A number that the request shares with its retries.
+    /// A number that the request shares with its retries and its rollback.
     pub operation: u64,
     /// Whether the client has sent the request before, to any store.
     pub is_retry: bool,
+    /// Whether a prewrite has all of its transaction's keys in the region, and none is the primary.
+    pub is_secondary: bool,
     /// The cost. See [`COST_BYTES`].
     pub cost: u64,
     /// The monotonic time at which the store received the request.
     pub arrival: Duration,
-    /// How long the client waits after `arrival`, if it has said so.
+    /// How long the client waits for this attempt, if it has said so.
     pub timeout: Option<Duration>,
 }
 
@@ -156,6 +195,7 @@ impl Work {
     pub fn new(client: Client, kind: Kind, arrival: Duration) -> Work {
         Work {
             client,
+            caller: Caller::Native,
             kind,
             priority: Priority::Normal,
             group_priority: Priority::Normal,
@@ -163,21 +203,22 @@ impl Work {
             region: 0,
             operation: 0,
             is_retry: false,
+            is_secondary: false,
             cost: 1,
             arrival,
             timeout: None,
         }
     }
 
+    pub(super) fn operation_id(&self) -> OperationId {
+        (self.operation, self.client.addr.ip())
+    }
+
     pub(super) fn slots(&self) -> u64 {
-        self.cost.min(SLOTS_MAX)
+        self.cost.clamp(1, SLOTS_MAX)
     }
 
-    pub(super) fn is_first_without_deadline(&self) -> bool {
-        self.kind == Kind::New && !self.is_retry && self.timeout.is_none()
-    }
-
-    pub(super) fn is_transactional(&self) -> bool {
+    fn is_transactional(&self) -> bool {
         self.start_ts != TimeStamp::ZERO && self.start_ts != TimeStamp::MAX
     }
 
@@ -214,12 +255,6 @@ impl Work {
     /// A shedding lane orders first attempts by a hash instead, behind all other work. Stores then
     /// favour the same operations however their timing differs, and the favoured ones hardly wait.
     pub(super) fn order(&self, now: Now, is_shedding: bool) -> u64 {
-        // Writes to the same region share a Raft entry if they start together.
-        if self.kind == Kind::Background {
-            let round_end = now.wall_ms.next_multiple_of(ROUND_MS);
-            return TimeStamp::compose(round_end, 0).0 + self.region % (1 << 24);
-        }
-
         let origin = self.origin(now);
         if !is_shedding || self.kind != Kind::New || mutant!("admission_has_no_favourites") {
             return origin.0;
@@ -243,23 +278,37 @@ impl Work {
         TimeStamp::compose(now.wall_ms.saturating_sub(waited.as_millis() as u64), 0)
     }
 
-    /// Returns the time from which an overloaded store sheds the request, if it ever does.
-    pub(super) fn shed_at(&self, lane: Lane, is_shedding: bool) -> Option<Duration> {
-        let wait = match (self.kind, self.timeout, lane) {
-            // The other half is for executing the request, and for the rest of its transaction.
-            (Kind::New | Kind::Patient, Some(timeout), _) => timeout.min(WAIT_MAX) / 2,
-            (Kind::New, None, Lane::LongRead) => LONG_READ_WAIT_MAX,
-            (Kind::New, None, _) if is_shedding => SHEDDING_WAIT_MAX,
-            (Kind::New, None, _) => FIRST_WAIT_MAX,
-            (Kind::Patient, None, _) => RETRY_WAIT_MAX,
-            _ => return None,
+    /// Returns the time at which the request stops waiting. A slow disk or a distant replica may
+    /// free no slot before the window's `turnover`, which is not overload.
+    pub(super) fn reject_at(&self, lane: Lane, is_shedding: bool, turnover: Duration) -> Duration {
+        let extra = SLOT_WAIT * (self.slots() - 1) as u32;
+        let fails_fast = self.rejection(lane) == Rejection::Fail;
+        let wait = match self.kind {
+            _ if fails_fast && is_shedding => SHEDDING_WAIT,
+            _ if fails_fast => FIRST_WAIT,
+            _ if self.timeout.is_some() => Duration::MAX,
+            Kind::New if lane != Lane::LongRead => FIRST_WAIT + extra,
+            Kind::New | Kind::Patient => PATIENT_WAIT + extra,
+            Kind::Finishing | Kind::Rollback | Kind::Background => WAIT_MAX,
         };
-        Some(self.arrival + wait)
+
+        // The response must arrive before the timeout, or the client suspects the store.
+        let wait_max = self.timeout.map_or(WAIT_MAX, |timeout| timeout - timeout / 4);
+        self.arrival + wait.max(turnover).min(wait_max)
     }
 
-    /// Returns the time at which the request is rejected even without overload.
-    pub(super) fn deadline(&self) -> Duration {
-        self.arrival.saturating_add(self.timeout.unwrap_or(WAIT_MAX))
+    /// Returns the cheapest rejection that the caller accepts.
+    pub(super) fn rejection(&self, lane: Lane) -> Rejection {
+        // Clients ignore the error field of some raw reads, and would return no data instead.
+        let can_fail = self.kind == Kind::New && (lane == Lane::Write || self.is_transactional());
+        match self.caller {
+            Caller::FailFast if can_fail => Rejection::Fail,
+            Caller::Tikv if can_fail && mutant!("admission_fails_patient_callers") => {
+                Rejection::Fail
+            }
+            Caller::FailFast | Caller::Tikv => Rejection::Resend,
+            Caller::Native => Rejection::BackOff,
+        }
     }
 }
 

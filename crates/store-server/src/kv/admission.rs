@@ -17,17 +17,13 @@ use rpc::{admission::memory_quota::Connection, monitoring::metrics};
 use runtime::{Clock, wait::Wait};
 use storage::{Error, Storage};
 use store_control::admission::{
-    Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Statistics, TICK, Work,
+    Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Rejection, Statistics, TICK, Work,
 };
 use tokio::sync::{Notify, oneshot};
-use transport::Counters;
 use types::{
-    RegionError, limits,
+    PeerId,
     sync::{Mutex, MutexGuard},
 };
-
-/// The reason in the `ServerIsBusy` error of a rejected request.
-pub(super) const OVERLOADED: &str = "the store is overloaded";
 
 /// The cost of one step of a background job, which handles a batch of keys.
 const BACKGROUND_STEP_COST: u64 = 32;
@@ -37,8 +33,8 @@ tokio::task_local! {
     pub(crate) static WORK: Work;
 }
 
-/// Receives the request's ticket, or `None` if the request is rejected.
-type Waiter = Box<dyn FnOnce(Option<Ticket>) + Send>;
+/// Receives the request's ticket or its rejection.
+type Waiter = Box<dyn FnOnce(Result<Ticket, Rejection>) + Send>;
 
 /// The admission control of a store. Clones share the controller.
 #[derive(Clone)]
@@ -101,41 +97,20 @@ impl Admission {
         self.0.is_ticking.load(Ordering::Relaxed)
     }
 
-    /// See [`Controller::shed_misrouted`].
-    pub(super) fn admit_misrouted(&self, lane: Lane, work: &Work) -> Result<(), Error> {
-        let is_shed = self.0.state.lock().controller.shed_misrouted(self.now(), lane, work);
-        if is_shed { Err(overloaded()) } else { Ok(()) }
-    }
-
-    /// See [`Controller::is_impatient`].
-    pub(super) fn is_impatient(&self, work: &Work) -> bool {
-        self.0.state.lock().controller.is_impatient(work)
-    }
-
-    /// See [`Controller::on_aborted`].
-    pub(super) fn on_aborted(&self, prewrite: &Work, keys_hash: u64) {
-        self.0.state.lock().controller.on_aborted(prewrite, keys_hash);
-    }
-
-    /// See [`Controller::is_needless`].
-    pub(super) fn is_needless(&self, rollback: &Work, keys_hash: u64) -> bool {
-        self.0.state.lock().controller.is_needless(rollback, keys_hash)
-    }
-
-    /// See [`Controller::may_retry`].
-    pub(super) fn may_retry(&self, prewrite: &Work, keys_hash: u64) -> bool {
-        self.0.state.lock().controller.may_retry(prewrite, keys_hash)
+    /// See [`Controller::is_congested`].
+    pub(super) fn is_congested(&self) -> bool {
+        self.0.state.lock().controller.is_congested()
     }
 
     /// See [`Controller::is_recovering`].
     pub(crate) fn is_recovering(&self) -> bool {
-        self.0.state.lock().controller.is_recovering(self.0.clock.monotonic())
+        self.0.state.lock().controller.is_recovering()
     }
 
     /// See [`Controller::observe`].
-    pub(crate) fn observe(&self, work: &Work) {
-        if self.is_active() || work.is_retry {
-            self.activating(&mut self.0.state.lock(), |controller| controller.observe(work));
+    pub(crate) fn observe(&self, work: &mut Work) {
+        if self.is_active() {
+            self.0.state.lock().controller.observe(work);
         }
     }
 
@@ -148,7 +123,7 @@ impl Admission {
         // If the request has been cancelled, the failed send drops its ticket.
         let (sender, receiver) = oneshot::channel();
         self.submit(Lane::Write, *work, Box::new(|ticket| drop(sender.send(ticket))));
-        Wait::Admission.on(receiver).await.ok().flatten().ok_or_else(overloaded)
+        Ok(Wait::Admission.on(receiver).await.unwrap_or(Err(Rejection::BackOff))?)
     }
 
     /// Waits for the turn of a background job's next step. Returns at once unless writes are queued.
@@ -164,13 +139,13 @@ impl Admission {
         let mut state = self.0.state.lock();
         if let Some(ticket) = self.try_admit(&mut state, lane, &work) {
             drop(state);
-            return waiter(Some(ticket));
+            return waiter(Ok(ticket));
         }
 
         let queued = state.controller.enqueue(self.now(), lane, work, waiter);
         self.dispatch(state, lane);
-        if let Err(waiter) = queued {
-            waiter(None);
+        if let Err((waiter, rejection)) = queued {
+            waiter(Err(rejection));
         }
     }
 
@@ -179,11 +154,15 @@ impl Admission {
         self.0.state.lock().controller.charge(self.0.clock.monotonic(), lane, work, time);
     }
 
-    /// See [`Controller::shed_if_late`].
-    pub(crate) fn shed_if_late(&self, lane: Lane, work: &Work) -> Option<Error> {
-        let shed = |controller: &mut Controller<_>| controller.shed_if_late(self.now(), lane, work);
-        let is_late = self.activating(&mut self.0.state.lock(), shed);
-        is_late.then(overloaded)
+    /// See [`Controller::check_wait`].
+    pub(super) fn check_wait(&self, lane: Lane, work: &Work) -> Result<(), Error> {
+        let check = |controller: &mut Controller<_>| controller.check_wait(self.now(), lane, work);
+        self.activating(&mut self.0.state.lock(), check).map_err(Error::from)
+    }
+
+    /// See [`Controller::check_redirect`].
+    pub(super) fn check_redirect(&self, work: &Work, leader: PeerId) -> Result<(), Error> {
+        Ok(self.0.state.lock().controller.check_redirect(self.now(), work, leader)?)
     }
 
     /// See [`Controller::overload`].
@@ -196,23 +175,15 @@ impl Admission {
     }
 
     /// Ticks the controller while it is active. Never returns.
-    pub(crate) async fn keep_ticking(&self, storage: &Storage, transport: &Counters) {
+    pub(crate) async fn keep_ticking(&self, storage: &Storage) {
         loop {
             self.0.activated.notified().await;
             self.0.is_ticking.store(true, Ordering::Relaxed);
             let mut meter = LoadMeter::new(storage, self.0.clock.monotonic());
             let mut announced = false;
-            let mut last_failover = None;
 
             while self.0.state.lock().controller.is_active() {
                 let now = self.0.clock.monotonic();
-
-                if let Some(at) = transport.last_connection_loss()
-                    && last_failover.replace(at) != Some(at)
-                {
-                    self.0.state.lock().controller.on_failover(now.saturating_sub(at.elapsed()));
-                }
-
                 let load = meter.measure(storage, now);
                 self.0.state.lock().controller.tick(now, load);
                 for lane in Lane::ALL {
@@ -304,17 +275,6 @@ impl Drop for Ticket {
     }
 }
 
-/// Returns the error of a rejected request, which has had no effect.
-pub(super) fn overloaded() -> Error {
-    let reason = OVERLOADED.to_owned();
-    RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
-}
-
-/// Returns whether `error` is the one of [`overloaded`].
-pub(super) fn is_overloaded(error: &Error) -> bool {
-    matches!(error, Error::Region(RegionError::ServerIsBusy { reason, .. }) if reason == OVERLOADED)
-}
-
 /// Derives the load of the write path from its cumulative statistics.
 struct LoadMeter {
     last_time: Duration,
@@ -370,7 +330,7 @@ impl Collector for Admission {
         let heaviest = self.0.state.lock().controller.heaviest_host(self.0.clock.monotonic());
         let value = f64::from(heaviest.is_some());
         let labels = vec![("client", heaviest.map(|host| host.to_string()).unwrap_or_default())];
-        let help = "1 while the store keeps shedding load, with the host of its heaviest client";
+        let help = "1 while the store stays overloaded, with the host of its heaviest client";
         metrics::gauges(&mut encoder, "tinykv_admission_shedding", help, [(labels, value)])
     }
 }

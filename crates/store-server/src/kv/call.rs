@@ -11,23 +11,26 @@ use std::{
 
 use client::wire::BACKUP_SOURCE;
 use proto::{coprocessor, kvrpcpb::*, tinykv::kvrpc};
-use rpc::{admission::memory_quota::Connection, methods::KvMethod};
+use rpc::{admission::memory_quota::Connection, convert, methods::KvMethod};
 use runtime::wait;
 use storage::Error;
-use store_control::admission::{COST_BYTES, Client, Kind, Lane, Priority, Work};
+use store_control::admission::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 use tonic::metadata::MetadataMap;
-use types::{Bytes, RegionId, TimeStamp};
+use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp};
 
 use super::{
     KvService,
-    admission::{Ticket, WORK, is_overloaded, overloaded},
-    errors::ErrorResponse,
+    admission::{Ticket, WORK},
     standby::{self, FenceGuard},
+    txn::status::is_expired,
 };
 use crate::service::outcome::Outcome;
 
 /// The timeout of a unary call without a deadline. Its client cancels it when it gives up.
 const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The word in a request source or a user agent with which an application asks to fail fast.
+const FAIL_FAST: &str = "fail_fast";
 
 type KeyHasher = BuildHasherDefault<DefaultHasher>;
 
@@ -35,11 +38,12 @@ type KeyHasher = BuildHasherDefault<DefaultHasher>;
 #[derive(Debug)]
 pub(crate) struct Call {
     method: KvMethod,
-    /// The first key and the number of keys of a prewrite or a rollback. Clients sort the keys, so
-    /// the two identify a batch.
-    keys: Option<(Bytes, usize)>,
+    /// The first key of a prewrite, with its route.
+    key: Option<(Bytes, RequestContext)>,
     needs_leader: bool,
     standby_token: Option<u64>,
+    /// Whether the request has had a long wait for its connection's thread.
+    pub(crate) is_backlogged: bool,
     pub(crate) lane: Lane,
     pub(crate) work: Work,
 }
@@ -54,122 +58,140 @@ impl Call {
 
         let client = Client::new(Connection::current_client(), keyspace, group_name);
         let mut work = Work::new(client, kind, arrival);
+        work.caller = Caller::Tikv;
         work.start_ts = TimeStamp(start_ts);
-        work.operation = if start_ts > 0 { start_ts } else { KeyHasher::new().hash_one(key) };
+        work.operation = KeyHasher::new().hash_one((start_ts, key));
         work.cost += bytes as u64 / COST_BYTES;
         if let Some(context) = context {
             apply_context(&mut work, context);
         }
 
-        let keys = key.zip(key_count(request)).map(|(key, count)| (key.clone(), count));
+        let prewrite = (request as &dyn Any).downcast_ref::<PrewriteRequest>();
+        work.is_secondary = prewrite.is_some_and(is_secondary);
+        let key = prewrite.and(key).map(|key| (key.clone(), convert::context(context)));
         let is_replica_read = context.is_some_and(|it| it.replica_read || it.stale_read);
         let standby_token = context.and_then(standby::token_of);
-        Call { method, keys, needs_leader: !is_replica_read, standby_token, lane, work }
+        Call {
+            method,
+            key,
+            needs_leader: !is_replica_read,
+            standby_token,
+            is_backlogged: false,
+            lane,
+            work,
+        }
     }
 
-    /// Takes the deadline of a unary call from its headers, unless the request has stated one.
+    /// Applies the headers of a unary call. A timeout in the request itself takes precedence.
     pub(crate) fn unary(mut self, headers: &MetadataMap) -> Call {
         let header = || parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?);
         self.work.timeout = self.work.timeout.or_else(header).or(Some(UNARY_TIMEOUT));
+        if asks_to_fail_fast(headers) {
+            self.work.caller = Caller::FailFast;
+        }
         self
     }
+}
 
-    fn keys_hash(&self) -> u64 {
-        KeyHasher::new().hash_one(&self.keys)
-    }
+/// Returns whether the user agent asks to fail fast. client-go's raw client has no request source.
+pub(crate) fn asks_to_fail_fast(headers: &MetadataMap) -> bool {
+    let agent = headers.get("user-agent").and_then(|agent| agent.to_str().ok());
+    agent.is_some_and(|agent| agent.contains(FAIL_FAST))
 }
 
 impl KvService {
     /// Runs the `handler` of a call. A rejected call never polls it, and so has no effect.
-    pub(crate) async fn serve<A: Outcome>(
+    pub(crate) async fn serve<A: Outcome + Any>(
         &self,
         call: &Call,
         mut handler: Pin<&mut (dyn Future<Output = A> + Send)>,
     ) -> A {
         let response = pin!(async {
-            let admission = self.reads().admission();
             let mut work = call.work;
-            if work.kind == Kind::Rollback && admission.is_active() {
-                if self.releases_lock(call) {
-                    work.kind = Kind::Finishing;
-                } else if !self.is_misrouted(call) && admission.is_needless(&work, call.keys_hash())
-                {
-                    return A::default();
-                }
-            }
-
-            let is_retried_prewrite = work.is_retry && call.method == KvMethod::KvPrewrite;
-            if is_retried_prewrite && !admission.may_retry(&work, call.keys_hash()) {
-                return A::aborted(&overloaded());
-            }
-
+            self.reads().admission().observe(&mut work);
             let (mut ticket, _fence) = match self.admit(call, &work).await {
                 Ok(guards) => guards,
-                Err(error) => return self.reject(call, &error),
+                Err(error) => return A::failed(&error),
             };
 
-            poll_fn(|cx| {
-                let poll = || WORK.sync_scope(call.work, || handler.as_mut().poll(cx));
+            let response = poll_fn(|cx| {
+                let poll = || WORK.sync_scope(work, || handler.as_mut().poll(cx));
                 let (poll, notes) = wait::observe(poll);
                 if let Some(ticket) = &mut ticket {
                     ticket.on_wait(notes.wait);
                 }
                 poll
             })
-            .await
+            .await;
+
+            // Waiting for a lock takes three more round trips, which are slow during overload.
+            if work.caller == Caller::FailFast
+                && is_blocked(&response, &work)
+                && self.reads().admission().is_congested()
+                && matches!(self.may_fail(call).await, Ok(true))
+            {
+                return A::failed(&Rejection::Fail.into());
+            }
+            response
         });
         self.latency().timed(call.method, call.work.region, response).await
     }
 
-    /// Builds the response to a call that has not started.
-    ///
-    /// client-go drops its routes if a deadline expires during its sleep after `ServerIsBusy`. It
-    /// also leaves the locks of an async commit then. A client that is known to give up therefore
-    /// gets an error that ends the operation at once, like a write conflict.
-    pub(crate) fn reject<A: ErrorResponse>(&self, call: &Call, error: &Error) -> A {
-        let admission = self.reads().admission();
-
-        // Clients ignore the error field of some raw reads.
-        let can_abort = call.lane == Lane::Write || call.work.start_ts != TimeStamp::ZERO;
-        if !can_abort || !is_overloaded(error) || !admission.is_impatient(&call.work) {
-            return A::failed(error);
-        }
-
-        if call.method == KvMethod::KvPrewrite {
-            admission.on_aborted(&call.work, call.keys_hash());
-        }
-        A::aborted(error)
-    }
-
     /// Admits a write. A read queues later, and only if it needs the read pool.
     async fn admit(&self, call: &Call, work: &Work) -> Result<(Option<Ticket>, FenceGuard), Error> {
+        // The handler only redirects a misrouted request, so it needs no place in the queue.
         let admission = self.reads().admission();
-        admission.observe(work);
-        let ticket = match call.lane {
-            // The handler only redirects such a request, so it needs no place in the queue.
-            _ if admission.is_active() && self.is_misrouted(call) => {
-                admission.admit_misrouted(call.lane, work)?;
-                None
+        let is_busy = call.is_backlogged || admission.is_active();
+        let ticket = if is_busy && let Some(leader) = self.other_leader(call) {
+            admission.check_redirect(work, leader)?;
+            None
+        } else {
+            match self.wait_for_turn(call, work).await {
+                Err(Error::Overloaded { is_final: true }) if !self.may_fail(call).await? => {
+                    self.wait_for_turn(call, &Work { kind: Kind::Finishing, ..*work }).await?
+                }
+                result => result?,
             }
-            Lane::Write => Some(admission.admit_write(work).await?),
-            Lane::Read | Lane::LongRead => None,
         };
 
         // The fence may have changed while the request was waiting.
         Ok((ticket, self.fence().admit(call.method, call.standby_token)?))
     }
 
-    /// Returns whether others may be waiting for a rollback. Its handler reports any error.
-    fn releases_lock(&self, call: &Call) -> bool {
-        let Some((key, _)) = &call.keys else { return false };
-        self.storage().seems_locked(RegionId(call.work.region), key).unwrap_or(true)
+    async fn wait_for_turn(&self, call: &Call, work: &Work) -> Result<Option<Ticket>, Error> {
+        let admission = self.reads().admission();
+        if call.is_backlogged {
+            admission.check_wait(call.lane, work)?;
+        }
+        match call.lane {
+            Lane::Write => admission.admit_write(work).await.map(Some),
+            Lane::Read | Lane::LongRead => Ok(None),
+        }
     }
 
-    fn is_misrouted(&self, call: &Call) -> bool {
-        let views = self.storage().raft().views();
-        call.needs_leader
-            && views.inspect(RegionId(call.work.region), |it| it.is_leader()) == Some(false)
+    /// Returns false if an earlier attempt of a prewrite may have committed its transaction.
+    async fn may_fail(&self, call: &Call) -> Result<bool, Error> {
+        let Some((key, context)) = &call.key else { return Ok(true) };
+        Ok(!Box::pin(self.storage().may_have_written(context, key, call.work.start_ts)).await?)
     }
+
+    /// Returns the leader that the call needs, if that leader is on another store.
+    fn other_leader(&self, call: &Call) -> Option<PeerId> {
+        let views = self.storage().raft().views();
+        let leader = views.inspect(RegionId(call.work.region), |view| {
+            view.leader.filter(|_| !view.is_leader())
+        })??;
+        call.needs_leader.then_some(leader.id)
+    }
+}
+
+/// Returns whether a prewrite has met a live lock. Its client must see an expired one, to resolve it.
+fn is_blocked(response: &dyn Any, work: &Work) -> bool {
+    let Some(PrewriteResponse { errors, .. }) = response.downcast_ref() else { return false };
+    errors
+        .iter()
+        .filter_map(|error| error.locked.as_ref())
+        .any(|lock| !is_expired(lock, work.start_ts))
 }
 
 /// Applies a request's priorities, source and deadline. `max_execution_duration_ms` is no deadline,
@@ -200,15 +222,10 @@ fn apply_context(work: &mut Work, context: &Context) {
     work.is_retry = context.is_retry_request;
     if context.tinykv_timeout_ms > 0 {
         work.timeout = Some(Duration::from_millis(context.tinykv_timeout_ms.into()));
+        work.caller = Caller::Native;
+    } else if source.contains(FAIL_FAST) {
+        work.caller = Caller::FailFast;
     }
-}
-
-/// Returns the number of keys in a prewrite or a rollback.
-fn key_count(request: &dyn Any) -> Option<usize> {
-    if let Some(prewrite) = request.downcast_ref::<PrewriteRequest>() {
-        return Some(prewrite.mutations.len());
-    }
-    request.downcast_ref::<BatchRollbackRequest>().map(|rollback| rollback.keys.len())
 }
 
 /// Returns the size of a write. The most frequent ones skip their context, which is slow to measure.
@@ -282,8 +299,20 @@ macro_rules! requests {
     )+)*};
 }
 
+/// Returns the first key that gets a lock.
 fn first_key(mutations: &[Mutation]) -> Option<&Bytes> {
-    mutations.first().map(|mutation| &mutation.key)
+    let locked = mutations.iter().find(|mutation| mutation.op() != Op::CheckNotExists);
+    locked.or(mutations.first()).map(|mutation| &mutation.key)
+}
+
+fn contains(mutations: &[Mutation], key: &Bytes) -> bool {
+    mutations.iter().any(|mutation| mutation.key == key)
+}
+
+/// See [`Work::is_secondary`]. `txn_size` counts the transaction's keys in the region.
+fn is_secondary(request: &PrewriteRequest) -> bool {
+    request.txn_size == request.mutations.len() as u64
+        && !contains(&request.mutations, &request.primary_lock)
 }
 
 requests! {
@@ -303,9 +332,11 @@ requests! {
     coprocessor::Request => |it| Read, New, it.start_ts, it.ranges.first().map(|range| &range.start);
     ScanLockRequest => |it| Read, Patient, 0, Some(&it.start_key);
 
-    // A pessimistic transaction holds locks after its first request.
+    // A pessimistic transaction locks its primary first. client-go sets `is_first_lock` only if that
+    // is its only key.
     PessimisticLockRequest => |it| Write,
-        if it.is_first_lock { New } else { Finishing }, it.start_version, first_key(&it.mutations);
+        if contains(&it.mutations, &it.primary_lock) { New } else { Finishing },
+        it.start_version, first_key(&it.mutations);
     PrewriteRequest => |it| Write,
         if it.for_update_ts == 0 { New } else { Finishing }, it.start_version, first_key(&it.mutations);
     FlushRequest => |it| Write, Patient, it.start_ts, first_key(&it.mutations);
@@ -364,6 +395,20 @@ mod tests {
         assert_eq!(prewrite(low.clone()).work.kind, Kind::New);
         let tool = Context { request_source: "tinykv_copy".to_owned(), ..low };
         assert_eq!(prewrite(tool).work.kind, Kind::Background);
+    }
+
+    #[test]
+    fn request_that_locks_the_primary_is_new_work() {
+        for (primary, kind) in [("b", Kind::New), ("z", Kind::Finishing)] {
+            let mutation = |key: &'static str| Mutation { key: key.into(), ..Default::default() };
+            let mutations = ["a", "b", "c"].map(mutation).into();
+            let request = PessimisticLockRequest {
+                mutations,
+                primary_lock: primary.into(),
+                ..Default::default()
+            };
+            assert_eq!(request.summary().kind, kind);
+        }
     }
 
     #[test]

@@ -67,9 +67,7 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
 
             // client-rust gives up after `ServerIsBusy`, but checks `StaleCommand` first, and then
             // retries with a backoff. The other clients check them in the opposite order.
-            if reason == super::admission::OVERLOADED {
-                out.stale_command = Some(errorpb::StaleCommand {});
-            }
+            out.stale_command = Some(errorpb::StaleCommand {});
         }
         RegionError::DataIsNotReady { region, peer, safe_ts } => {
             let region_id = region.0;
@@ -111,6 +109,12 @@ pub(crate) fn to_wire(error: &Error) -> WireError {
             ..errorpb::Error::default()
         })),
         Error::Region(error) => WireError::Region(region_error(error)),
+        // All of TiKV's clients resend after `StaleCommand` within milliseconds.
+        Error::Overloaded { is_final: false } => WireError::Region(Box::new(errorpb::Error {
+            message: format!("{error} [{}]", error.code()),
+            stale_command: Some(errorpb::StaleCommand {}),
+            ..errorpb::Error::default()
+        })),
         // Nothing was written, and the scheduler outage is temporary. Return a region error,
         // because clients retry only region errors automatically.
         Error::KeyModeUnavailable { .. } => {
@@ -161,12 +165,6 @@ pub(crate) trait ErrorResponse: Default {
         response
     }
 
-    /// Creates a response whose temporary `error` goes to the application, instead of making the
-    /// client retry. Responses without a field for that carry `error` as usual.
-    fn aborted(error: &Error) -> Self {
-        Self::failed(error)
-    }
-
     /// Converts the response to the result of a unary call. An undetermined result becomes the gRPC
     /// status UNAVAILABLE.
     fn into_unary(self) -> Result<tonic::Response<Self>, Status> {
@@ -183,10 +181,6 @@ pub(crate) trait ErrorResponse: Default {
 macro_rules! responses_with_text {
     ($($response:path),* $(,)?) => {$(
         impl ErrorResponse for $response {
-            fn aborted(error: &Error) -> Self {
-                Self { error: text(error), ..Self::default() }
-            }
-
             fn set_error(&mut self, error: &Error) {
                 match to_wire(error) {
                     WireError::Region(error) => self.region_error = Some(error),
@@ -326,16 +320,12 @@ macro_rules! responses_with_key_errors {
         }
 
         impl ErrorResponse for kvrpcpb::$response {
-            fn aborted(error: &Error) -> Self {
-                let mut response = Self::default();
-                let retryable = text(error);
-                response.set_key_error(kvrpcpb::KeyError { retryable, ..Default::default() });
-                response
-            }
-
             fn set_error(&mut self, error: &Error) {
                 match to_wire(error) {
                     WireError::Region(error) => self.region_error = Some(make_retryable(error)),
+                    WireError::Text(retryable) if matches!(error, Error::Overloaded { .. }) => {
+                        self.set_key_error(kvrpcpb::KeyError { retryable, ..Default::default() });
+                    }
                     WireError::Text(abort) => {
                         self.set_key_error(kvrpcpb::KeyError { abort, ..Default::default() });
                     }
@@ -383,6 +373,8 @@ responses_with_key_errors! {
 
 #[cfg(test)]
 mod tests {
+    use store_control::admission::Rejection;
+
     use super::*;
 
     #[test]
@@ -392,6 +384,16 @@ mod tests {
         assert!(put.region_error.unwrap().server_is_busy.is_some() && put.error.is_empty());
         let prewrite = kvrpcpb::PrewriteResponse::failed(&error);
         assert!(prewrite.region_error.is_some() && prewrite.errors.is_empty());
+    }
+
+    #[test]
+    fn only_a_backoff_makes_clients_sleep() {
+        for (rejection, is_busy) in [(Rejection::Resend, false), (Rejection::BackOff, true)] {
+            let prewrite = kvrpcpb::PrewriteResponse::failed(&rejection.into());
+            let error = prewrite.region_error.unwrap();
+            assert!(error.stale_command.is_some() && prewrite.errors.is_empty());
+            assert_eq!(error.server_is_busy.is_some(), is_busy);
+        }
     }
 
     #[test]

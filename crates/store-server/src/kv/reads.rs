@@ -28,12 +28,12 @@ use runtime::{
     wait::{self, Wait},
 };
 use storage::Error;
-use store_control::admission::{Kind, Lane, Work};
+use store_control::admission::{Kind, Lane, Rejection, Work};
 use tokio::sync::oneshot;
 use types::{RegionError, catalogue::Subcode, limits};
 
 use super::{
-    admission::{self, Admission, Ticket, WORK},
+    admission::{Admission, WORK},
     coprocessor::cache::CacheValidator,
 };
 
@@ -262,7 +262,7 @@ impl Reads {
                 drop(reservation.take());
                 reservation = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.attempt_in_pool(length, timeout, deadline, &reservation, read).await? {
+            match self.attempt_in_pool(length, timeout, &reservation, read).await? {
                 PoolOutcome::Done(result) => {
                     let reservation = reservation.take();
                     return Ok((result?, reservation));
@@ -301,7 +301,6 @@ impl Reads {
         &self,
         length: Length,
         timeout: Duration,
-        deadline: Duration,
         reservation: &SharedReservation,
         read: PoolRead,
     ) -> Result<PoolOutcome, Error> {
@@ -318,10 +317,13 @@ impl Reads {
 
         // Sending fails if the request has been cancelled, and the outcome is then discarded.
         let (result_tx, result_rx) = oneshot::channel();
-        let submit = move |ticket: Option<Ticket>| match ticket {
-            None => drop(result_tx.send(Err(admission::overloaded()))),
-            Some(ticket) => pool.run(length, work.arrival, move |permit| {
+        let submit = move |ticket: Result<_, Rejection>| match ticket {
+            Err(rejection) => drop(result_tx.send(Err(Error::from(rejection)))),
+            Ok(ticket) => pool.run(length, work.arrival, move |permit| {
                 drop(ticket);
+
+                // A timeout is a final error, so the wait behind other clients must not count.
+                let deadline = clock.monotonic() + timeout;
                 let control =
                     PoolReadControl { permit: Arc::clone(permit), client, clock, deadline };
                 drop(result_tx.send(Ok(control.run(read, &reservation, timeout))));

@@ -108,7 +108,7 @@ impl HealthWatcher {
         let watch = async {
             tokio::select! {
                 () = self.keep_sampling() => {}
-                () = self.health.admission.keep_ticking(&self.storage, &self.transport) => {}
+                () = self.health.admission.keep_ticking(&self.storage) => {}
                 () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
                 () = listen::until_draining(self.process.phase()) => {}

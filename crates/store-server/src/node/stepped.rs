@@ -87,9 +87,8 @@ impl SteppedStore {
             KvService::new(storage, scheduler, Default::default(), latency, reads, feedback, level);
 
         let ticked = kv.clone();
-        let counters = transport.counters();
         tokio::spawn(async move {
-            ticked.reads().admission().keep_ticking(ticked.storage(), &counters).await;
+            ticked.reads().admission().keep_ticking(ticked.storage()).await;
         });
         Ok(SteppedStore { transport, step, kv })
     }
@@ -110,7 +109,7 @@ impl SteppedStore {
         &self,
         requests: BoxStream<'static, Result<Batch, Status>>,
     ) -> BoxStream<'static, Result<BatchCommandsResponse, Status>> {
-        Box::pin(BatchCommands::new(self.kv.clone(), requests, Default::default(), None))
+        Box::pin(BatchCommands::new(self.kv.clone(), requests, Default::default(), None, false))
     }
 }
 

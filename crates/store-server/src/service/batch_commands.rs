@@ -53,12 +53,17 @@ use proto::{
 };
 use rpc::{auth::StreamAuthorizer, methods::KvMethod};
 use storage::{Error, View};
-use store_control::admission::{BURST_MAX, Kind, Lane, Work};
+use store_control::admission::{Caller, Kind, LONG_WAIT, Lane, Work};
 use tonic::Status;
 use types::{RegionError, limits};
 
 use super::time_slice::TimeSlice;
-use crate::kv::{KvService, call::Call, feedback};
+use crate::kv::{
+    KvService,
+    call::{Call, KvRequest},
+    errors::ErrorResponse,
+    feedback,
+};
 
 /// The size of the messages that a stream reads ahead. It holds about 10,000 reads.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
@@ -76,11 +81,11 @@ pub(crate) struct BatchCommands {
     permits: StreamPermits,
     /// The authorizer for the client's commands, or `None` if roles are not enforced.
     authorizer: Option<StreamAuthorizer>,
+    /// Whether the client has asked to fail fast in all its commands.
+    fails_fast: bool,
     /// Messages that have been read ahead, and their memory.
     backlog: VecDeque<Message>,
     backlog_bytes: usize,
-    /// The time at which `backlog` was last empty.
-    backlog_since: Duration,
     /// The arrival time of the message whose commands are being started.
     arrival: Duration,
     slice: TimeSlice,
@@ -179,15 +184,16 @@ impl BatchCommands {
         requests: Requests,
         permits: StreamPermits,
         authorizer: Option<StreamAuthorizer>,
+        fails_fast: bool,
     ) -> BatchCommands {
         BatchCommands {
             kv: Arc::new(kv),
             requests,
             permits,
             authorizer,
+            fails_fast,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
-            backlog_since: Duration::ZERO,
             arrival: Duration::ZERO,
             slice: TimeSlice::default(),
             undecoded: FuturesUnordered::new(),
@@ -208,10 +214,6 @@ impl BatchCommands {
 
     /// Moves the messages that have arrived to the backlog.
     fn read_ahead(&mut self, now: Duration, cx: &mut Context<'_>) {
-        if self.backlog.is_empty() {
-            self.backlog_since = now;
-        }
-
         while !self.ended && self.can_start() && self.backlog_bytes < READ_AHEAD_BYTES_MAX {
             match self.requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(batch))) => {
@@ -232,12 +234,15 @@ impl BatchCommands {
         !self.ready.is_full() && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
     }
 
-    /// Rejects a command that has waited too long in a backlog that does not end.
-    fn shed_if_late(&self, call: &Call) -> Option<Error> {
-        if self.backlog.back()?.arrival < self.backlog_since + BURST_MAX {
-            return None;
+    /// Describes a command of the current message.
+    fn call(&self, method: KvMethod, request: &dyn KvRequest) -> Call {
+        let mut call = Call::new(method, request, self.arrival);
+        call.is_backlogged =
+            self.backlog.back().is_some_and(|last| last.arrival >= self.arrival + LONG_WAIT);
+        if self.fails_fast {
+            call.work.caller = Caller::FailFast;
         }
-        self.kv.reads().admission().shed_if_late(call.lane, &call.work)
+        call
     }
 
     /// Decodes a message part by part and starts its commands. Stops at a part that has to wait for
@@ -341,7 +346,7 @@ impl BatchCommands {
             self.kv.latency().record(KvMethod::RawGet, now, gets);
             let admission = self.kv.reads().admission();
             if admission.is_active() {
-                admission.observe(&Work { cost: gets, ..admission.work(Kind::New) });
+                admission.observe(&mut Work { cost: gets, ..admission.work(Kind::New) });
             }
         }
     }
@@ -416,13 +421,13 @@ impl BatchCommands {
             ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
                 match command {
                     $($(Some(Command::$command(request)) => {
-                        let call = Call::new(KvMethod::$method, &request, self.arrival);
-                        if let Some(rejection) = rejection.or_else(|| self.shed_if_late(&call)) {
-                            let response = self.kv.reject(&call, &rejection);
+                        if let Some(rejection) = rejection {
+                            let response = ErrorResponse::failed(&rejection);
                             self.kv.latency().count_errors(&response);
                             return Started::Completed(Some(Reply::$command(response)));
                         }
 
+                        let call = self.call(KvMethod::$method, &request);
                         let kv = Arc::clone(&self.kv);
                         let permit = permit.clone();
                         Started::Pending(call.lane, Box::pin(async move {

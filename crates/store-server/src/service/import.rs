@@ -178,8 +178,8 @@ impl ImportService {
         while let Some(chunk) = upload.next_chunk().await? {
             let admission = self.kv.reads().admission();
             let cost = 1 + prost::Message::encoded_len(&chunk) as u64 / COST_BYTES;
-            let work = Work { cost, ..admission.work(Kind::Background) };
-            admission.observe(&work);
+            let mut work = Work { cost, ..admission.work(Kind::Background) };
+            admission.observe(&mut work);
             let _ticket = admission.admit_write(&work).await?;
 
             runtime::offload::enter_heavy().await;

@@ -23,7 +23,11 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{KvService, call::Call, errors::ErrorResponse};
+use crate::kv::{
+    KvService,
+    call::{self, Call},
+    errors::ErrorResponse,
+};
 
 /// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
@@ -94,8 +98,10 @@ macro_rules! service {
                     None => self.kv.clone(),
                 };
                 let permits = request.extensions().get::<StreamPermits>().cloned().unwrap_or_default();
+                let fails_fast = call::asks_to_fail_fast(request.metadata());
                 let requests = listen::while_running(request.into_inner(), &self.phase);
-                Ok(Response::new(Box::pin(BatchCommands::new(kv, requests, permits, authorizer))))
+                let responses = BatchCommands::new(kv, requests, permits, authorizer, fails_fast);
+                Ok(Response::new(Box::pin(responses)))
             }
         }
     };

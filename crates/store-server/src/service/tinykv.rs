@@ -58,6 +58,18 @@ impl TinyKvService {
     }
 }
 
+/// Converts a response for the course's clients. They do not know `ServerIsBusy`, and back off after an
+/// unknown error. The `StaleCommand` beside it would make them retry in a busy loop instead.
+macro_rules! reply {
+    ($response:expr) => {{
+        let mut response = $response;
+        if let Some(error) = &mut response.region_error {
+            error.stale_command.take_if(|_| error.server_is_busy.is_some());
+        }
+        response.into_unary()
+    }};
+}
+
 impl TinyKv for TinyKvService {
     async fn raw_get(
         &self,
@@ -66,7 +78,7 @@ impl TinyKv for TinyKvService {
         self.route(&mut request.get_mut().context);
         let call = self.call(KvMethod::RawGet, &request);
         let response = self.kv.raw_get(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn raw_put(
@@ -76,7 +88,7 @@ impl TinyKv for TinyKvService {
         self.route(&mut request.get_mut().context);
         let call = self.call(KvMethod::RawPut, &request);
         let response = self.kv.raw_put(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn raw_delete(
@@ -86,7 +98,7 @@ impl TinyKv for TinyKvService {
         self.route(&mut request.get_mut().context);
         let call = self.call(KvMethod::RawDelete, &request);
         let response = self.kv.raw_delete(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn raw_scan(
@@ -114,7 +126,7 @@ impl TinyKv for TinyKvService {
             .find_map(|pair| pair.error)
             .map(|error| error.abort)
             .unwrap_or_default();
-        kvrpc::RawScanResponse { region_error: scanned.region_error, error, kvs }.into_unary()
+        reply!(kvrpc::RawScanResponse { region_error: scanned.region_error, error, kvs })
     }
 
     async fn kv_get(
@@ -125,7 +137,7 @@ impl TinyKv for TinyKvService {
         let call = self.call(KvMethod::KvGet, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_get(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn kv_scan(
@@ -136,7 +148,7 @@ impl TinyKv for TinyKvService {
         let call = self.call(KvMethod::KvScan, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_scan(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn kv_prewrite(
@@ -150,7 +162,7 @@ impl TinyKv for TinyKvService {
             mutation.op = op_from_course(mutation.op);
         }
         let response = self.kv.kv_prewrite(request);
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn kv_commit(
@@ -160,7 +172,7 @@ impl TinyKv for TinyKvService {
         self.route(&mut request.get_mut().context);
         let call = self.call(KvMethod::KvCommit, &request);
         let response = self.kv.commit(request.into_inner(), self.on_missing);
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn kv_check_txn_status(
@@ -190,7 +202,7 @@ impl TinyKv for TinyKvService {
             return Err(Status::failed_precondition(format!("{error:?}")));
         }
 
-        let status = status.into_unary()?.into_inner();
+        let status = reply!(status)?.into_inner();
         Ok(Response::new(kvrpc::CheckTxnStatusResponse {
             region_error: status.region_error,
             lock_ttl: status.lock_ttl,
@@ -206,7 +218,7 @@ impl TinyKv for TinyKvService {
         self.route(&mut request.get_mut().context);
         let call = self.call(KvMethod::KvBatchRollback, &request);
         let response = self.kv.kv_batch_rollback(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn kv_resolve_lock(
@@ -217,7 +229,7 @@ impl TinyKv for TinyKvService {
         let call = self.call(KvMethod::KvResolveLock, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_resolve_lock(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 
     async fn coprocessor(
@@ -227,7 +239,7 @@ impl TinyKv for TinyKvService {
         let call = self.call(KvMethod::Coprocessor, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.coprocessor(request.into_inner());
-        self.kv.serve(&call, pin!(response)).await.into_unary()
+        reply!(self.kv.serve(&call, pin!(response)).await)
     }
 }
 

@@ -15,7 +15,7 @@ const REACTION: Time = 3 * SECOND;
 /// The time after the surge from which operations must succeed again.
 const RECOVERY: Time = 5 * SECOND;
 
-/// The lowest goodput in the surge, relative to the capacity.
+/// The lowest goodput in the surge, relative to the capacity that failed operations leave.
 const GOODPUT_MIN: f64 = 0.4;
 
 /// The longest that a client which keeps retrying may take.
@@ -48,7 +48,7 @@ pub(super) fn check(options: &Options, operations: &[Operation], stores: &[Store
     let goodput =
         (succeeded as u64 * SECOND) as f64 / (end - peak.start) as f64 / options.capacity();
     require(
-        goodput >= GOODPUT_MIN,
+        goodput >= GOODPUT_MIN * options.usable_share(),
         "a surge costs only the excess",
         format!("goodput {goodput:.2}"),
     )?;

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, ops::Range};
 
 use runtime::Rng;
+use store_control::admission::Caller;
 
 use crate::{rng::pick, runner::Settings, swarm::SECOND, world::Time};
 
@@ -50,8 +51,8 @@ pub(super) struct Options {
     /// The number of keys in a heavy operation.
     pub(super) width: usize,
     pub(super) has_transactions: bool,
-    /// Whether the heavy application tells the stores its timeout.
-    pub(super) states_deadlines: bool,
+    /// The client of the heavy application. A native one tells the stores its timeout.
+    pub(super) caller: Caller,
     pub(super) surge: Range<Time>,
     /// The offered load relative to the capacity, outside the surge and in it.
     normal_load: f64,
@@ -68,7 +69,7 @@ impl Options {
             cost: rng.range(500..1000),
             width: *pick(rng, &[1, 2, 10, 10]),
             has_transactions: rng.chance(0.5),
-            states_deadlines: rng.chance(0.25),
+            caller: *pick(rng, &[Caller::Native, Caller::Tikv, Caller::FailFast]),
             surge: SURGE_START..SURGE_START + settings.chaos,
             normal_load: 0.3 + 0.4 * rng.f64(),
             surge_load: 1.5 + 1.5 * rng.f64(),
@@ -77,9 +78,22 @@ impl Options {
         }
     }
 
+    /// A transaction of one key commits in one phase, and needs no rollback.
+    pub(super) fn has_two_phases(&self) -> bool {
+        self.has_transactions && self.width > 1
+    }
+
+    /// Returns the share of the capacity that failed operations leave in the surge. The rollbacks of
+    /// primaries cannot be delayed. Retries without a stated timeout can take a third of the rest.
+    pub(super) fn usable_share(&self) -> f64 {
+        let rollbacks = if self.has_two_phases() { self.surge_load } else { 0.0 };
+        let rest = 1.0 - rollbacks / (2 * self.width) as f64;
+        if self.caller == Caller::Tikv { rest * 2.0 / 3.0 } else { rest }
+    }
+
     /// Returns the heavy operations per second that would use all CPU time.
     pub(super) fn capacity(&self) -> f64 {
-        let writes = self.width * if self.has_transactions { 2 } else { 1 };
+        let writes = self.width * if self.has_two_phases() { 2 } else { 1 };
         (self.stores as u64 * SECOND) as f64 / (2 * self.cost * writes as u64) as f64
     }
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use runtime::Rng;
-use store_control::admission::{Controller, Grant, Lane, Limits, Load, Now, TICK, Work};
+use store_control::admission::{Controller, Grant, Lane, Limits, Load, Now, Rejection, TICK, Work};
 
 use super::Request;
 use crate::world::Time;
 
 pub(super) struct Store {
-    pub(super) controller: Controller<(Request, Work)>,
+    controller: Controller<Request>,
     /// How far the store's wall clock is ahead of the scheduler's.
     skew_ms: u64,
     busy_until: Time,
@@ -49,21 +49,21 @@ impl Store {
     pub(super) fn submit(
         &mut self,
         now: Time,
-        work: Work,
+        mut work: Work,
         request: Request,
-    ) -> Option<Option<Grant>> {
-        self.controller.observe(&work);
+    ) -> Option<Result<Grant, Rejection>> {
+        self.controller.observe(&mut work);
         match self.controller.try_admit(Lane::Write, &work) {
-            Some(grant) => Some(Some(grant)),
+            Some(grant) => Some(Ok(grant)),
             None => self
                 .controller
-                .enqueue(self.clock(now), Lane::Write, work, (request, work))
+                .enqueue(self.clock(now), Lane::Write, work, request)
                 .err()
-                .map(|_| None),
+                .map(|(_, rejection)| Err(rejection)),
         }
     }
 
-    pub(super) fn next(&mut self, now: Time) -> Option<((Request, Work), Option<Grant>)> {
+    pub(super) fn next(&mut self, now: Time) -> Option<(Request, Result<Grant, Rejection>)> {
         self.controller.next(self.clock(now), Lane::Write)
     }
 

@@ -200,7 +200,7 @@ fn respond<R: ErrorResponse>(
         }
         // Both phases are idempotent, so the client may repeat them.
         Err(Error::Region(RegionError::Undetermined { reason })) => R::failed(&retry(reason)),
-        Err(error @ Error::Region(_)) => R::failed(&error),
+        Err(error @ (Error::Region(_) | Error::Overloaded { .. })) => R::failed(&error),
         Err(error) => {
             // TiDB retries without showing the error to its user.
             tracing::warn!(%region_id, %start_ts, %version, phase, %error, "flashback phase failed");

@@ -28,14 +28,14 @@ impl HealthLog {
         HealthLog { store: store.0, limiters, overload_limiter }
     }
 
-    /// Names the heaviest clients while the store is shedding load.
+    /// Names the heaviest clients while the store is overloaded.
     pub(super) fn record_overload(&mut self, now: Duration, report: &HealthReport) {
         let mut problems = report.problems.iter().flatten();
         if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::Overloaded)
             && self.overload_limiter.admit(now).is_some()
         {
             let remedy = "reduce the load of these clients, or add stores";
-            warn!(store = self.store, clients = ?problem.clients, remedy, "store is shedding load");
+            warn!(store = self.store, clients = ?problem.clients, remedy, "store is overloaded");
         }
     }
 

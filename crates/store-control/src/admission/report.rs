@@ -1,46 +1,29 @@
-//! Remembers recent rejections, and the clients that caused the load.
+//! Tells operators about lasting overload, and about the clients that cause it.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     time::Duration,
 };
 
-use types::TimeStamp;
-
 use super::Client;
 
-/// Shedding is sustained if `SUSTAINED_SECONDS` of the last `RECENT_SECONDS` had rejections.
+/// Overload is sustained if it occurred in `SUSTAINED_SECONDS` of the last `RECENT_SECONDS`.
 const SUSTAINED_SECONDS: usize = 5;
 const RECENT_SECONDS: u64 = 10;
-
-/// The number of rejected operations in a generation. Their retries arrive within seconds.
-const OPERATIONS_MAX: usize = 1 << 15;
 
 /// The number of clients whose demand is counted, and the number that a report names.
 const CLIENTS_MAX: usize = 1024;
 const NAMED_CLIENTS_MAX: usize = 3;
 
 #[derive(Debug, Default)]
-pub(super) struct Shedding {
-    /// The latest seconds that had a rejection, oldest first.
+pub(super) struct Report {
+    /// The latest seconds that had a rejection or a standing queue, oldest first.
     seconds: VecDeque<u64>,
-    /// The rejected operations of the current generation, and of the previous one.
-    operations: [BTreeMap<u64, Rejection>; 2],
-    generation_end: Duration,
     /// The demand of each client, over all connections of its host. It halves every second.
     demand: BTreeMap<Client, Demand>,
     demand_second: u64,
-}
-
-/// The first rejection of an operation.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Rejection {
-    pub(super) at: Duration,
-    pub(super) connection: SocketAddr,
-    /// The time at which the operation started.
-    pub(super) origin: TimeStamp,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +34,7 @@ struct Demand {
     votes: u64,
 }
 
-impl Shedding {
+impl Report {
     /// Counts work that had to wait.
     pub(super) fn on_demand(&mut self, now: Duration, client: &Client, cost: u64) {
         if now.as_secs() > self.demand_second {
@@ -81,34 +64,13 @@ impl Shedding {
         }
     }
 
-    pub(super) fn on_rejected(&mut self, now: Duration) {
+    pub(super) fn on_overload(&mut self, now: Duration) {
         if self.seconds.back().is_none_or(|last| now.as_secs() > *last) {
             self.seconds.push_back(now.as_secs());
         }
         if self.seconds.len() > SUSTAINED_SECONDS {
             self.seconds.pop_front();
         }
-    }
-
-    /// Remembers a rejected operation for its retries. Returns whether the rejection is its first.
-    pub(super) fn remember(&mut self, operation: u64, rejection: Rejection) -> bool {
-        let now = rejection.at;
-        if self.operations[0].len() >= OPERATIONS_MAX || now >= self.generation_end {
-            self.operations[1] = std::mem::take(&mut self.operations[0]);
-            self.generation_end = now + Duration::from_secs(RECENT_SECONDS);
-        }
-
-        let first = self.first_rejection(operation);
-        self.operations[0].insert(operation, first.unwrap_or(rejection));
-        first.is_none()
-    }
-
-    pub(super) fn first_rejection(&self, operation: u64) -> Option<Rejection> {
-        self.operations.iter().find_map(|generation| generation.get(&operation).copied())
-    }
-
-    pub(super) fn is_recent(&self, now: Duration) -> bool {
-        self.seconds.back().is_some_and(|last| now.as_secs() < last + RECENT_SECONDS)
     }
 
     pub(super) fn is_sustained(&self, now: Duration) -> bool {
