@@ -14,7 +14,7 @@ use super::{
     liveness::{APPLY_BYTES_MAX, LOG_BYTES_MAX},
     lsm::LsmOptions,
     sickness::{LastingFault, Service},
-    txn::{FeedWorkload, GcOptions, JobMix},
+    txn::{FeedWorkload, GcOptions, JobMix, OverloadOptions},
 };
 use crate::{
     rng::{Seed, index, log_uniform, pick},
@@ -134,6 +134,8 @@ pub(super) struct Options {
     lock_durability: [LockDurability; 2],
     /// The memory for the pessimistic locks of a region. A store has twice as much.
     lock_bytes_max: usize,
+    /// The settings of admission control and lock cleanup, if the run overloads its stores.
+    pub(super) overload: Option<OverloadOptions>,
     /// The lasting fault of a run in liveness mode.
     pub(super) sickness: Option<LastingFault>,
     /// The settings of the change feeds, if the run has any.
@@ -228,6 +230,7 @@ impl Options {
             ends_with_corruption: false,
             lock_durability: [LockDurability::InMemory; 2],
             lock_bytes_max: 0,
+            overload: None,
             sickness: None,
             feed: None,
             has_serializable_txns: false,
@@ -333,6 +336,11 @@ impl Options {
             self.lock_durability = [*pick(rng, &all), *pick(rng, &all)];
         }
 
+        let rng = &mut seed.stream("overload");
+        if self.txn_clients > 0 && rng.chance(0.5) {
+            self.overload = Some(OverloadOptions::sample(rng));
+        }
+
         let rng = &mut seed.stream("watchers");
         self.store.resolve_ticks = 0;
         if self.txn_clients > 0 {
@@ -368,6 +376,8 @@ impl Options {
         if fault.service() == Service::Slow {
             self.txn_clients = 0;
         }
+        self.overload =
+            (self.txn_clients > 0).then(|| OverloadOptions::sample(&mut seed.stream("overload")));
         if self.txn_clients == 0 {
             self.gc = None;
             self.store.resolve_ticks = 0;
@@ -469,6 +479,7 @@ impl Options {
         self.clients = 1;
         self.txn_clients = 8;
         self.accounts = 4;
+        self.overload = None;
         self.jobs = JobMix::None;
         self.think_time = 150_000;
         self.txn_rpc_timeout = 200_000;

@@ -14,7 +14,7 @@ mod transport;
 mod txns;
 mod work;
 
-use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
+use std::{collections::VecDeque, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use engine::Engine;
 use raft::ReadMode;
@@ -37,7 +37,7 @@ use super::{
     harness::{Harness, Outcome},
     machine::{Disks, NetMessage, ProcessContext, WriteResult, fatal},
     operators, registration,
-    txn::{self, PinKeyMode, StoreTimestamps, tasks::Tasks},
+    txn::{self, Admission, PinKeyMode, StoreTimestamps, tasks::Tasks},
 };
 use crate::{
     counts::count,
@@ -115,6 +115,7 @@ pub(super) struct StoreProcess {
     /// The transactional request path. `driver` connects the request path to the store core, and
     /// `futures` holds the in-flight requests.
     pub(super) storage: Storage,
+    admission: Rc<Admission>,
     driver: Driver,
     futures: Tasks,
     keys: encryption::DirKeys,
@@ -213,6 +214,7 @@ impl StoreProcess {
             health,
             storage,
             driver,
+            admission: Admission::new(harness.port.clone(), harness.options.overload),
             futures: Tasks::default(),
         })
     }
@@ -297,6 +299,7 @@ impl StoreProcess {
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
+                self.admission.tick(context.rng);
                 self.retire_old_keys(context);
                 self.check_health(context)?;
                 self.tick(context)?;
@@ -381,6 +384,13 @@ impl StoreProcess {
         let interval = harness.options.persist_timestamp_interval;
         let body = txn::record_seen(self.storage.clone(), port, interval);
         self.futures.spawn(0, Box::pin(body));
+
+        if harness.options.overload.is_some() {
+            let port = harness.port.clone();
+            let options = harness.options.clone();
+            let body = txn::clean_up_locks(self.storage.clone(), port, context.rng.fork(), options);
+            self.futures.spawn(0, Box::pin(body));
+        }
 
         // Stagger the ticks of different stores.
         let first = context.rng.range(1..=context.harness.options.tick);

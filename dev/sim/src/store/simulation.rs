@@ -48,6 +48,7 @@ impl Simulation for Stores {
         client::MUTANTS,
         scheduler::MUTANTS_WITH_STORES,
         engine::MUTANTS,
+        store_control::admission::CLUSTER_MUTANTS,
     ];
 
     fn run(seed: u64, settings: Settings) -> Run {

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `port.rs`, `tasks.rs` | Run futures in virtual time. |
 //! | `server.rs` | Translates client commands into [`storage::Storage`] calls on a store. |
+//! | `admission.rs`, `lock_cleanup.rs` | Drive a store's admission control and its lock cleanup. |
 //! | `client.rs` | Drives the state machines of `client::txn`, and may crash between any two steps. |
 //! | `extension.rs` | Expresses flushes and shared locks, which `client::txn` does not send. |
 //! | `session.rs` | Provides the API of one transaction and records its reads and writes. |
@@ -20,6 +21,7 @@
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 //! | `serializability.rs` | Checks the reads of serializable transactions. |
 
+mod admission;
 mod client;
 mod extension;
 mod feed;
@@ -27,6 +29,7 @@ mod gc;
 mod history;
 mod isolation;
 mod jobs;
+mod lock_cleanup;
 pub(super) mod port;
 mod serializability;
 mod server;
@@ -42,9 +45,19 @@ use ::client::{
 };
 use runtime::Rng;
 use scheduler::Response;
+use store_control::admission::{Caller, Work};
 use txn::{KeyError, WaitFor, deadlock::Deadlocks};
 use types::{Bytes, KeyMode, RequestContext, StoreId, TimeStamp};
 
+pub(super) use self::{
+    admission::{Admission, OverloadOptions},
+    feed::{FeedCall, FeedRecorder, FeedWorkload, serve_feed},
+    gc::{GcOptions, record_seen, run_gc},
+    history::SharedHistory,
+    jobs::JobMix,
+    lock_cleanup::clean_up_locks,
+    server::{PinKeyMode, StoreTimestamps, resolve, serve},
+};
 use self::{
     client::{Client, SpawnQueue},
     extension::Extension,
@@ -54,20 +67,13 @@ use self::{
     session::{Recorder, TxnOutcome},
     tasks::Tasks,
 };
-pub(super) use self::{
-    feed::{FeedCall, FeedRecorder, FeedWorkload, serve_feed},
-    gc::{GcOptions, record_seen, run_gc},
-    history::SharedHistory,
-    jobs::JobMix,
-    server::{PinKeyMode, StoreTimestamps, resolve, serve},
-};
 use super::{
     invariants::Pairs, machine::ProcessContext, options::Options, process::Event, world::World,
 };
 use crate::{
     checker::Verdict,
     counts::count,
-    rng::Seed,
+    rng::{Seed, pick},
     switches,
     world::{MachineId, Time, network::exponential},
 };
@@ -101,6 +107,8 @@ pub(super) enum Effect {
     RemoveWaitEdge(WaitFor),
     /// Records the timestamp that a store has just persisted, as (time of the request, timestamp).
     TimestampPersisted(StoreId, (Time, TimeStamp)),
+    /// Records that a store has acknowledged the rollback of these keys.
+    RolledBack(TimeStamp, Vec<Bytes>),
     /// Crashes a client immediately.
     CrashClient(usize),
 }
@@ -116,6 +124,8 @@ pub(super) struct TxnCall {
     pub(super) context: RequestContext,
     pub(super) command: Command,
     pub(super) extension: Extension,
+    /// The sender and its timeout, for admission control.
+    pub(super) work: Work,
     pub(super) reply: Sender<Result<TxnResponse, CallError>>,
     /// Whether the store cancels the request if the client stops waiting for the response.
     pub(super) is_cancellable: bool,
@@ -268,7 +278,10 @@ impl Txns {
 
     /// Starts a new workload client with an empty region cache.
     fn spawn_client(&mut self, world: &mut World) {
-        let client = Rc::new(self.client(world));
+        let callers = [Caller::Tikv, Caller::FailFast, Caller::Native];
+        let caller =
+            self.options.overload.map_or(Caller::Native, |_| *pick(&mut self.rng, &callers));
+        let client = Rc::new(self.client(world).with_caller(caller));
         let keys = Rc::clone(&self.keys);
         let recorder = Rc::clone(&self.recorder);
         let body = Box::pin(workload::run(client, keys, recorder, self.options.jobs));
@@ -386,6 +399,9 @@ impl Txns {
             Effect::RemoveWaitEdge(edge) => self.deadlock_detector.1.remove_edge(&edge),
             Effect::TimestampPersisted(store, recorded) => {
                 world.harness.persisted_timestamps.insert(store, recorded);
+            }
+            Effect::RolledBack(start_ts, keys) => {
+                world.harness.history.lock().on_rollback_acknowledged(start_ts, keys)
             }
             Effect::CrashClient(client) => {
                 self.futures.cancel(client);

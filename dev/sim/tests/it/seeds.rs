@@ -16,6 +16,7 @@ use sim::{
     store::{Feeds, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
+use store_control::admission::CLUSTER_MUTANTS;
 
 const SHORT: Settings = Settings::with_chaos(2 * SECOND);
 
@@ -105,6 +106,15 @@ fn store_simulation_has_no_violations() {
 fn store_simulation_catches_mutant() {
     assert_mutant_caught::<Stores>("read_before_applied");
     assert_mutant_caught::<Stores>("read_skips_writes");
+}
+
+#[test]
+fn store_simulation_catches_harmful_admission() {
+    let results = Vec::from_iter(mutants::test::<Stores>(CLUSTER_MUTANTS, 1, 40, 1));
+    assert_eq!(results.len(), 2);
+    for (result, expected) in results.iter().zip(["got a final error", "has no rollback record"]) {
+        assert!(result.details.as_ref().is_some_and(|it| it.contains(expected)), "{result:?}");
+    }
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl StoreProcess {
             Event::Txn(call) => {
                 context.line(|| format!("receives {call:?}"));
                 let port = context.harness.port.clone();
-                let body = txn::serve(self.storage.clone(), port, *call);
+                let body = txn::serve(self.storage.clone(), self.admission.clone(), port, *call);
                 self.futures.spawn(0, Box::pin(body));
                 None
             }

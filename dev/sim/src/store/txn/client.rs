@@ -22,10 +22,11 @@ use client::{
 };
 use runtime::Rng;
 use scheduler::{RegionInfo, Response as SchedulerResponse, Scheduler};
-use types::{Bytes, PeerRole, RegionError, RequestContext, TimeStamp};
+use store_control::admission::{Caller, Kind, Work};
+use types::{Bytes, Code, PeerRole, RegionError, RequestContext, TimeStamp};
 
 use super::{
-    CallError, Effect, Extension, TxnCall, TxnPort, port,
+    CallError, Effect, Extension, TxnCall, TxnPort, admission, port,
     tasks::{Body, Owner},
 };
 use crate::{
@@ -64,6 +65,7 @@ struct ClientOptions {
     ttl: Duration,
     /// Whether replicas track a resolved timestamp. Stale reads are impossible without one.
     supports_stale_reads: bool,
+    caller: Caller,
 }
 
 /// One transactional client. It lives until it crashes, and is then replaced by a new client.
@@ -94,6 +96,7 @@ impl Client {
             timeout: Duration::from_micros(options.txn_timeout),
             ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)) + options.extra_lock_ttl,
             supports_stale_reads: options.store.resolve_ticks != 0,
+            caller: Caller::Native,
         };
         let routes = RefCell::default();
         let is_dead = Cell::new(false);
@@ -104,6 +107,23 @@ impl Client {
     pub(super) fn without_crashes(mut self) -> Client {
         self.config.crash_probability = 0.0;
         self
+    }
+
+    /// Makes the client present itself to the stores as `caller`.
+    pub(super) fn with_caller(mut self, caller: Caller) -> Client {
+        self.config.caller = caller;
+        self
+    }
+
+    /// Describes the sender of a request. client-go does not state its timeout.
+    fn work(&self, command: &Command, timeout: Duration) -> Work {
+        let caller = self.config.caller;
+        Work {
+            caller,
+            timeout: (caller == Caller::Native).then_some(timeout),
+            is_retry: matches!(command, Command::Prewrite(prewrite) if prewrite.is_retry),
+            ..Work::new(admission::client(self.number), Kind::New, self.now())
+        }
     }
 
     pub(super) fn rng(&self) -> std::cell::RefMut<'_, Rng> {
@@ -269,7 +289,8 @@ impl Client {
         let at = ReadAt { version, resolved: Vec::new() };
         let command = Command::Get { key: key.clone(), at };
         let extension = Extension::None;
-        let call = TxnCall { context, command, extension, reply, is_cancellable: false };
+        let work = self.work(&command, self.config.rpc_timeout);
+        let call = TxnCall { context, command, extension, work, reply, is_cancellable: false };
         let delay = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.emit(Effect::Send(delay, peer.store_id, Box::new(call)));
 
@@ -393,23 +414,25 @@ impl Client {
     ) -> Input {
         let (reply, response) = port::oneshot();
         let Target { store, context, .. } = target;
+        let work = self.work(&command, timeout);
         let mut delay = exponential(&mut self.rng(), self.config.delay) + 1;
         if self.rng().chance(0.01) {
             // Delay the request so much that it may arrive after the client has timed out.
             delay += exponential(&mut self.rng(), 2 * micros(self.config.rpc_timeout));
         }
 
-        if self.rng().chance(0.02) {
+        // A final error cannot hold for a copy of the request that its client does not know of.
+        if self.rng().chance(0.02) && work.caller != Caller::FailFast {
             // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::oneshot();
             let command = command.clone();
             let extra_delay = exponential(&mut self.rng(), 200_000);
-            let call = TxnCall { context, command, extension, reply, is_cancellable: false };
+            let call = TxnCall { context, command, extension, work, reply, is_cancellable: false };
             self.port.emit(Effect::Send(delay + extra_delay, store, Box::new(call)));
         }
 
         let is_cancellable = self.rng().chance(0.7);
-        let call = Box::new(TxnCall { context, command, extension, reply, is_cancellable });
+        let call = Box::new(TxnCall { context, command, extension, work, reply, is_cancellable });
         self.port.emit(Effect::Send(delay, store, call));
 
         let result = async {
@@ -433,6 +456,11 @@ impl Client {
                 Input::Failed(sub_request, Failure::NotSent("connection refused".to_owned()))
             }
             Err(CallError::Store(error)) => match store_error(error) {
+                Ok(StoreError::Refused { code: Code::ServerIsBusy, message })
+                    if work.caller != Caller::FailFast =>
+                {
+                    panic!("a patient client got a final error: {message}")
+                }
                 Ok(error) => Input::Reply(sub_request, Err(error)),
                 Err(reason) => Input::Failed(sub_request, Failure::NoAnswer(reason)),
             },
@@ -447,7 +475,10 @@ pub(super) fn store_error(error: storage::Error) -> Result<StoreError, String> {
         storage::Error::Region(RegionError::Undetermined { reason }) => Err(reason),
         storage::Error::Region(error) => Ok(StoreError::Region(error)),
         storage::Error::Engine(error) => Ok(StoreError::NotNow(error.to_string())),
-        storage::Error::FlashbackInProgress { .. } => Ok(StoreError::NotNow(error.to_string())),
+        storage::Error::FlashbackInProgress { .. }
+        | storage::Error::Overloaded { is_final: false } => {
+            Ok(StoreError::NotNow(error.to_string()))
+        }
         other => Ok(StoreError::Refused { code: other.code(), message: other.to_string() }),
     }
 }

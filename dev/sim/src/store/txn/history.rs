@@ -1,7 +1,10 @@
 //! Records every committed version as the replicas apply it. The checker verifies reads against
 //! this copy, because GC removes old versions from the stores.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use txn::{Write, WriteKind};
 use types::{
@@ -39,6 +42,9 @@ pub(super) struct History {
     pub(super) versions: BTreeMap<Bytes, Versions>,
     /// Values from the default column family, by key and start timestamp.
     values: BTreeMap<(Bytes, TimeStamp), Bytes>,
+    /// The rollback records that replicas have applied, and those that stores have acknowledged.
+    rollbacks: BTreeSet<(Bytes, TimeStamp)>,
+    acknowledged_rollbacks: BTreeSet<(Bytes, TimeStamp)>,
     violation: Option<Violation>,
 }
 
@@ -82,6 +88,9 @@ impl History {
         }
 
         let write = Write::decode(value).map_err(|_| corrupt())?;
+        if write.kind == WriteKind::Rollback || write.has_overlapped_rollback {
+            self.rollbacks.insert((key.clone(), ts));
+        }
         if write.kind == WriteKind::Rollback {
             return Ok(());
         }
@@ -103,8 +112,17 @@ impl History {
         Ok(())
     }
 
-    /// Returns the first violation that was found while recording.
+    pub(super) fn on_rollback_acknowledged(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>) {
+        let keys = keys.into_iter().filter(|key| !is_scratch(&types::key::encode(key)));
+        self.acknowledged_rollbacks.extend(keys.map(|key| (key, start_ts)));
+    }
+
+    /// Returns a violation that the recorded changes show by themselves.
     pub(super) fn verdict(&self) -> Verdict {
+        if let Some((key, ts)) = self.acknowledged_rollbacks.difference(&self.rollbacks).next() {
+            let details = format!("{key:?} has no rollback record of transaction {ts}");
+            return Err(Violation::new("an acknowledged rollback has its record", details));
+        }
         self.violation.clone().map_or(Ok(()), Err)
     }
 

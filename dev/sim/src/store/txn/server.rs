@@ -1,6 +1,6 @@
 //! Translates client commands into [`Storage`] calls, like the server's gRPC services.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use client::{
     Pair,
@@ -18,7 +18,9 @@ use storage::{
 use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
 use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, StoreId, TimeStamp};
 
-use super::{CallError, Effect, Extension, TxnCall, TxnPort, feed::scratch::raw_key, port};
+use super::{
+    Admission, CallError, Effect, Extension, TxnCall, TxnPort, feed::scratch::raw_key, port,
+};
 use crate::{counts::count, world::Time};
 
 /// The number of locks that a region-wide resolve handles per batch. The number is small, so that
@@ -55,22 +57,34 @@ impl KeyModePinner for PinKeyMode {
 
 /// Executes a request and sends the response. If the client abandons a cancellable request, the
 /// request is dropped at its current await point, like a gRPC handler whose connection closes.
-pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
-    let TxnCall { context, command, extension, reply, is_cancellable } = call;
+pub(in crate::store) async fn serve(
+    storage: Storage,
+    admission: Rc<Admission>,
+    port: TxnPort,
+    call: TxnCall,
+) {
+    let TxnCall { context, command, extension, work, reply, is_cancellable } = call;
     let store = Store {
         storage: &storage,
         port: &port,
         context: &context,
         is_backup: extension == Extension::Backup,
     };
+    let handler = store.execute_as(command.clone(), extension);
+    let response = admission.serve(&storage, (context, &command), work, handler);
     let response = if is_cancellable {
-        port::either(store.execute_as(command, extension), reply.closed()).await
+        port::either(response, reply.closed()).await
     } else {
-        Ok(store.execute_as(command, extension).await)
+        Ok(response.await)
     };
-    if let Ok(response) = response {
-        reply.send(response.map_err(CallError::Store));
+    let Ok(response) = response else { return };
+
+    if let (Command::Rollback { keys, start_ts }, Extension::None) = (command, extension)
+        && response.as_ref().is_ok_and(|response| response.errors.is_empty())
+    {
+        port.emit(Effect::RolledBack(start_ts, keys));
     }
+    reply.send(response.map_err(CallError::Store));
 }
 
 /// Fetches a timestamp and runs the lock scan that advances the store's resolved timestamps.
