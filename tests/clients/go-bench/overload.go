@@ -16,6 +16,7 @@ import (
 
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
+	"google.golang.org/grpc"
 )
 
 const (
@@ -26,14 +27,16 @@ const (
 	surgeDeadline = time.Second
 	// servedShare is the share of a load that must succeed if the stores keep up with it.
 	servedShare = 0.9
-	// recoveryTimeout is how long the next measurement waits for the stores to recover.
+	// recoveryTimeout is how long the stores may take to recover.
 	recoveryTimeout = time.Minute
+	// failFast is the request source or the user agent with which a client asks to fail fast.
+	failFast = "fail_fast"
 )
 
 // An operation accesses random keys. It is safe for concurrent use.
 type operation func(ctx context.Context) error
 
-// measureOverload measures a light client beside a heavy one, and the goodput in a surge. The
+// measureOverload measures a light client beside a heavy one, and the effects of a surge. The
 // servers share CPU 0, and the clients share CPU 1. Each workload gets a new cluster, which is not
 // recovering from an earlier surge.
 func measureOverload(ctx context.Context, opts options, api string, width int) error {
@@ -66,10 +69,13 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 			return err
 		}
 		defer client.Close()
+		patient := transaction(client, width, "")
+		fast := variant{"fail_fast", transaction(client, width, failFast)}
 		if width == 2 {
-			return surge(ctx, opts, "transfers", transaction(client, width, true))
+			return surge(ctx, opts, "transfers", patient, fast, variant{"default", patient})
 		}
-		return surge(ctx, opts, "wide_txns", transaction(client, width, false))
+		// By default, wide transactions with deadlines do not recover while the load lasts.
+		return surge(ctx, opts, "wide_txns", patient, fast)
 	}
 
 	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
@@ -77,16 +83,30 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 		return err
 	}
 	defer client.Close()
-	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw_batches", rawBatch(client, width)))
+	fastClient, err := rawkv.NewClientWithOpts(ctx, []string{scheduler}, rawkv.WithGRPCDialOptions(grpc.WithUserAgent(failFast)))
+	if err != nil {
+		return err
+	}
+	defer fastClient.Close()
+
+	patient := rawBatch(client, width)
+	return errors.Join(neighbours(ctx, opts, scheduler, client),
+		surge(ctx, opts, "raw_batches", patient, variant{"fail_fast", rawBatch(fastClient, width)}, variant{"default", patient}))
 }
 
-// surge records the goodput in the second half of a period at twice the capacity. Each round is a new surge.
-func surge(ctx context.Context, opts options, name string, op operation) error {
+// A variant is the operation of a workload with one setting of the client.
+type variant struct {
+	name string
+	op   operation
+}
+
+// surge measures the capacity with op, and then the goodput and the recovery time of each variant.
+func surge(ctx context.Context, opts options, name string, op operation, variants ...variant) error {
 	// Cold caches and routes would understate the capacity.
 	closedLoop(ctx, op, opts.duration)
 
 	// Busy loops slow the servers down, so that the client is not the bottleneck.
-	for range 16 {
+	for range 4 {
 		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
 		if err != nil {
 			return err
@@ -94,72 +114,60 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 		defer stop()
 	}
 
-	capacity := findCapacity(ctx, cancelling(op), opts.duration)
+	capacity := closedLoop(ctx, op, 2*opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
-	if err := awaitRecovery(ctx, op, capacity/2, opts.duration); err != nil {
-		return err
-	}
 
-	measure := func(label string, op operation) error {
-		var shares []float64
+	for _, variant := range variants {
+		label := name + "." + variant.name
+		var shares, recoveries []float64
 		for range opts.rounds {
-			served := goodput(ctx, op, 2*capacity, opts.duration, opts.duration)
-			if served >= servedShare*2*capacity {
-				return fmt.Errorf("%.0f %s per second did not overload the stores; rerun on an idle machine", 2*capacity, name)
+			share, recovery, err := surgeOnce(ctx, variant.op, capacity, opts.duration)
+			if err != nil {
+				return fmt.Errorf("%s: %w", label, err)
 			}
-			fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, served/capacity, capacity)
-			shares = append(shares, served/capacity)
-			if err := awaitRecovery(ctx, op, capacity/2, opts.duration); err != nil {
-				return err
-			}
+			fmt.Printf("%s: goodput %.2f of %.0f/s, back within %v\n", label, share, capacity, recovery)
+			shares = append(shares, share)
+			recoveries = append(recoveries, recovery.Seconds())
 		}
-		record(name+"."+label, shares...)
-		return nil
+		record(label+".goodput", shares...)
+		record(label+".recovery", recoveries...)
 	}
-	if err := measure("cancelled", cancelling(op)); err != nil {
-		return err
-	}
-	return errors.Join(measure("expired", op), context.Cause(ctx))
+	return context.Cause(ctx)
 }
 
-// findCapacity raises the load until the stores fall behind twice in a row, and returns the highest
-// throughput. A closed loop gives only a lower bound, because its clients wait for round trips and backoffs.
-func findCapacity(ctx context.Context, op operation, period time.Duration) float64 {
-	capacity := closedLoop(ctx, op, period)
-	rate := capacity
-	for misses := 0; misses < 2 && rate > 0; {
-		rate *= 1.25
-		served := goodput(ctx, op, rate, surgeDeadline, period/2)
-		capacity = max(capacity, served)
-		if served >= servedShare*rate {
-			misses = 0
-		} else {
-			misses++
-		}
+// surgeOnce offers twice the capacity for two periods, and half of it before and afterwards. It returns
+// the relative goodput of the surge, and the time from its end until the stores have served a period.
+func surgeOnce(ctx context.Context, op operation, capacity float64, period time.Duration) (float64, time.Duration, error) {
+	// The next period must start at once, because a pause would help the clients to recover.
+	var group sync.WaitGroup
+	defer group.Wait()
+	offer := func(load float64, duration time.Duration) <-chan float64 {
+		share := make(chan float64, 1)
+		group.Go(func() {
+			share <- float64(len(openLoop(ctx, op, load*capacity, 0, duration))) / duration.Seconds() / capacity
+		})
+		time.Sleep(duration)
+		return share
 	}
-	return capacity
-}
 
-// awaitRecovery keeps up a normal load until the stores serve it for one period.
-func awaitRecovery(ctx context.Context, op operation, rate float64, period time.Duration) error {
-	for start := time.Now(); time.Since(start) < recoveryTimeout; {
-		if goodput(ctx, op, rate, 0, period) >= servedShare*rate {
-			return nil
-		}
+	offer(0.5, period)
+	peak := offer(2, 2*period)
+	previous := offer(0.5, period)
+	share := <-peak
+	if share >= 2*servedShare {
+		return 0, 0, errors.New("the surge did not overload the stores; rerun on an idle machine")
 	}
-	return fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
-}
 
-// cancelling turns the deadline of an operation into a cancellation, after which client-go keeps its routes.
-func cancelling(op operation) operation {
-	return func(ctx context.Context) error {
-		inner, cancel := context.WithCancel(context.WithoutCancel(ctx))
-		defer cancel()
-		defer context.AfterFunc(ctx, cancel)()
-		return op(inner)
+	for recovery := period; recovery <= recoveryTimeout; recovery += period {
+		current := offer(0.5, period)
+		if <-previous >= 0.5*servedShare {
+			return share, recovery, nil
+		}
+		previous = current
 	}
+	return 0, 0, fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
 }
 
 // neighbours prints how much a heavy client raises the median latency of a light one.
@@ -232,11 +240,6 @@ func closedLoop(ctx context.Context, op operation, duration time.Duration) float
 	return float64(succeeded.Load()) / (duration / 2).Seconds()
 }
 
-// goodput returns the operations per second of an open loop that met their deadline.
-func goodput(ctx context.Context, op operation, rate float64, warmup, duration time.Duration) float64 {
-	return float64(len(openLoop(ctx, op, rate, warmup, duration))) / duration.Seconds()
-}
-
 // openLoop starts operations at a fixed rate. It returns the latencies of those that started after
 // the warm-up, and met their deadline.
 func openLoop(ctx context.Context, op operation, rate float64, warmup, duration time.Duration) []time.Duration {
@@ -271,9 +274,10 @@ func rawBatch(client *rawkv.Client, width int) operation {
 	}
 }
 
-func transaction(client *txnkv.Client, width int, readsFirst bool) operation {
+// transaction writes random keys. With two keys, it is a transfer, which reads them first.
+func transaction(client *txnkv.Client, width int, source string) operation {
 	return func(ctx context.Context) error {
-		return shape{reads: readsFirst, writes: true}.run(ctx, client, randomKeys(width))
+		return shape{reads: width == 2, writes: true, source: source}.run(ctx, client, randomKeys(width))
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 type shape struct {
 	keys          int
 	reads, writes bool
+	source        string
 }
 
 func (s shape) workload(name string) workload {
@@ -55,6 +56,7 @@ func (s shape) run(ctx context.Context, client *txnkv.Client, keys [][]byte) err
 	}
 	txn.SetEnableAsyncCommit(true)
 	txn.SetEnable1PC(true)
+	txn.SetRequestSourceType(s.source)
 
 	if s.reads {
 		found, err := txn.BatchGet(ctx, keys)

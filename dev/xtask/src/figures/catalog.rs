@@ -67,6 +67,9 @@ const COST: Unit = size("×");
 /// The successful operations in a surge, relative to the capacity.
 const GOODPUT: Unit = unit("×", Tolerance::AtLeastTimes(0.67));
 
+/// The time after a surge, in steps of 5 s, until a normal load has been served.
+const RECOVERY: Unit = unit(" s", Tolerance::AtMostTimes(2.0));
+
 /// A tail latency, or a ratio of two. Each rests on a few requests.
 const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
 
@@ -216,12 +219,24 @@ fn etcd(scale: Scale) -> Benchmark {
 
 fn overload(scale: Scale) -> Benchmark {
     let figures = list(&[
-        ("Goodput with cancellation: raw writes of 10 keys", "raw_batches.cancelled", GOODPUT),
-        ("Goodput with cancellation: transfers", "transfers.cancelled", GOODPUT),
-        ("Goodput with cancellation: transactions of 10 keys", "wide_txns.cancelled", GOODPUT),
-        ("Goodput with deadlines: raw writes of 10 keys", "raw_batches.expired", GOODPUT),
-        ("Goodput with deadlines: transfers", "transfers.expired", GOODPUT),
-        ("Goodput with deadlines: transactions of 10 keys", "wide_txns.expired", GOODPUT),
+        ("Recovery, by default: raw writes of 10 keys", "raw_batches.default.recovery", RECOVERY),
+        ("Recovery, by default: transfers", "transfers.default.recovery", RECOVERY),
+        (
+            "Recovery, failing fast: raw writes of 10 keys",
+            "raw_batches.fail_fast.recovery",
+            RECOVERY,
+        ),
+        ("Recovery, failing fast: transfers", "transfers.fail_fast.recovery", RECOVERY),
+        (
+            "Recovery, failing fast: transactions of 10 keys",
+            "wide_txns.fail_fast.recovery",
+            RECOVERY,
+        ),
+        ("Goodput, by default: raw writes of 10 keys", "raw_batches.default.goodput", GOODPUT),
+        ("Goodput, by default: transfers", "transfers.default.goodput", GOODPUT),
+        ("Goodput, failing fast: raw writes of 10 keys", "raw_batches.fail_fast.goodput", GOODPUT),
+        ("Goodput, failing fast: transfers", "transfers.fail_fast.goodput", GOODPUT),
+        ("Goodput, failing fast: transactions of 10 keys", "wide_txns.fail_fast.goodput", GOODPUT),
         ("A light client's median get latency, relative to alone", "light.get_ratio", time("×")),
         ("A light client's median put latency, relative to alone", "light.put_ratio", time("×")),
     ]);
