@@ -106,7 +106,7 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 	closedLoop(ctx, op, opts.duration)
 
 	// Busy loops slow the servers down, so that the client is not the bottleneck.
-	for range 4 {
+	for range 16 {
 		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
 		if err != nil {
 			return err
