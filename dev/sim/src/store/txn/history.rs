@@ -117,12 +117,16 @@ impl History {
         self.acknowledged_rollbacks.extend(keys.map(|key| (key, start_ts)));
     }
 
-    /// Returns a violation that the recorded changes show by themselves.
-    pub(super) fn verdict(&self) -> Verdict {
+    pub(super) fn check_rollbacks(&self) -> Verdict {
         if let Some((key, ts)) = self.acknowledged_rollbacks.difference(&self.rollbacks).next() {
             let details = format!("{key:?} has no rollback record of transaction {ts}");
             return Err(Violation::new("an acknowledged rollback has its record", details));
         }
+        Ok(())
+    }
+
+    /// Returns the first violation that was found while recording.
+    pub(super) fn verdict(&self) -> Verdict {
         self.violation.clone().map_or(Ok(()), Err)
     }
 

@@ -51,6 +51,7 @@ pub(super) fn check_all(
         checker.check_lost_updates(&recorder.jobs)?;
     }
     recorder.jobs.check(&history)?;
+    history.check_rollbacks()?;
     bank::check(&history, keys)?;
     read_all(&history, recorder, keys);
     if keys.has_serializable_txns() {
