@@ -11,7 +11,5 @@ pub const MUTANTS: &[(&str, &str)] = &[
 ];
 
 /// The mutants for the cluster simulation, which has real transactions.
-pub const CLUSTER_MUTANTS: &[(&str, &str)] = &[
-    ("admission_fails_patient_callers", "a caller gets a final error that it has not asked for"),
-    ("admission_skips_rollback_record", "the rollback of a rejected prewrite leaves no record"),
-];
+pub const CLUSTER_MUTANTS: &[(&str, &str)] =
+    &[("admission_fails_patient_callers", "a caller gets a final error that it has not asked for")];

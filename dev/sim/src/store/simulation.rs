@@ -49,6 +49,8 @@ impl Simulation for Stores {
         scheduler::MUTANTS_WITH_STORES,
         engine::MUTANTS,
         store_control::admission::CLUSTER_MUTANTS,
+        // The controller cannot acknowledge a request, so this mutant is in its driver.
+        &[("admission_skips_rollback_record", "a delayed rollback leaves no record")],
     ];
 
     fn run(seed: u64, settings: Settings) -> Run {

@@ -16,7 +16,6 @@ use sim::{
     store::{Feeds, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
-use store_control::admission::CLUSTER_MUTANTS;
 
 const SHORT: Settings = Settings::with_chaos(2 * SECOND);
 
@@ -110,7 +109,8 @@ fn store_simulation_catches_mutant() {
 
 #[test]
 fn store_simulation_catches_harmful_admission() {
-    let results = Vec::from_iter(mutants::test::<Stores>(CLUSTER_MUTANTS, 1, 40, 1));
+    let names = [("admission_fails_patient_callers", ""), ("admission_skips_rollback_record", "")];
+    let results = Vec::from_iter(mutants::test::<Stores>(&names, 1, 40, 1));
     assert_eq!(results.len(), 2);
     for (result, expected) in results.iter().zip(["got a final error", "has no rollback record"]) {
         assert!(result.details.as_ref().is_some_and(|it| it.contains(expected)), "{result:?}");
