@@ -86,8 +86,10 @@ impl Options {
     /// Returns the share of the capacity that failed operations leave in the surge. The rollbacks of
     /// primaries cannot be delayed. Retries without a stated timeout can take a third of the rest.
     pub(super) fn usable_share(&self) -> f64 {
-        let rollbacks = if self.has_two_phases() { self.surge_load } else { 0.0 };
-        let rest = 1.0 - rollbacks / (2 * self.width) as f64;
+        // A failed transaction costs one write, and a twentieth of a write for each rejection.
+        let width = self.width as f64;
+        let failed = if self.has_two_phases() { self.surge_load } else { 0.0 };
+        let rest = 1.0 - failed * (1.0 + width / 20.0) / (2.0 * width);
         if self.caller == Caller::Tikv { rest * 2.0 / 3.0 } else { rest }
     }
 
