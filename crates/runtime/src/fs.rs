@@ -117,6 +117,23 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Reads exactly `bytes.len()` bytes at `offset`. Returns an error if the file is too short.
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 
+    /// Reads exactly `bytes.len()` bytes at `offset` if they are in the page cache. Never waits for
+    /// the disk. An error counts as a miss, so that an ordinary read reports it.
+    fn read_cached(&self, _bytes: &mut [u8], _offset: u64) -> Cached {
+        Cached::Unknown
+    }
+
+    /// Like [`read_exact_at`](File::read_exact_at), but bypasses the page cache where possible.
+    fn read_direct(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(bytes, offset)
+    }
+
+    /// Advises the OS to start reading a range into the page cache.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
+
+    /// Advises the OS to read no more than the caller asks for.
+    fn disable_readahead(&self) {}
+
     /// Writes `bytes` at `offset`, growing the file if needed.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
@@ -142,8 +159,26 @@ pub trait File: fmt::Debug + Send + Sync {
         Ok(())
     }
 
+    /// Like [`start_writeback`](File::start_writeback), but also waits for the writes.
+    fn finish_writeback(&self) -> io::Result<()> {
+        // A writeback first waits for the previous one.
+        self.start_writeback()?;
+        self.start_writeback()
+    }
+
     /// Advises the OS to drop the file's clean pages from the page cache, starting at `offset`.
     fn evict_from(&self, _offset: u64) {}
+}
+
+/// The outcome of [`File::read_cached`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cached {
+    /// The buffer holds the data.
+    Hit,
+    /// Some of the data is not in the page cache.
+    Miss,
+    /// The file system cannot read without the risk of waiting.
+    Unknown,
 }
 
 /// Extends a file that holds disk space from `start` to `end` bytes, or as far as the space allows.

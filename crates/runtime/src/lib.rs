@@ -7,6 +7,7 @@
 //! system that loses unsynced data in a crash.
 
 mod backoff;
+pub mod blocking;
 mod checksum;
 pub mod clock;
 pub mod fs;

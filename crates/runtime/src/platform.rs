@@ -15,7 +15,8 @@ use linux as os;
 #[cfg(target_vendor = "apple")]
 use macos as os;
 pub(crate) use os::{
-    allocate, disk_space, evict_from, root_only_bytes, since_boot, sync_data, sync_dir,
+    allocate, disable_readahead, disk_space, evict_from, is_on_tmpfs, prefetch, read_cached,
+    read_direct, root_only_bytes, since_boot, sync_data, sync_dir,
 };
 pub use os::{
     allow_huge_pages, cgroup_memory_limit, is_in_memory, max_open_files, physical_memory,

@@ -1,19 +1,37 @@
 //! The platform functions for Linux.
 
 use std::{
+    cell::Cell,
     fs::{self, File},
-    io,
-    os::fd::AsRawFd,
+    io::{self, IoSliceMut},
+    num::NonZeroU64,
+    os::{
+        fd::AsRawFd,
+        unix::fs::{FileExt, OpenOptionsExt},
+    },
     path::{Path, PathBuf},
+    sync::OnceLock,
     time::Duration,
 };
 
 use rustix::{
-    fs::{Advice, FallocateFlags, FsWord, fadvise, fallocate, statfs, statvfs},
-    io::Errno,
+    fs::{Advice, FallocateFlags, FsWord, fadvise, fallocate, fstatfs, statfs, statvfs},
+    io::{Errno, ReadWriteFlags, preadv2},
     process::{Resource, getrlimit},
     time::ClockId,
 };
+
+use crate::fs::Cached;
+
+const TMPFS: FsWord = 0x0102_1994;
+const SYS_CACHESTAT: libc::c_long = 451;
+
+/// After this many consecutive hits, a thread saves the system call that precedes a cached read.
+const TRUSTED_HITS: u32 = 256;
+
+thread_local! {
+    static CONSECUTIVE_HITS: Cell<u32> = const { Cell::new(0) };
+}
 
 /// The directory that lists the file descriptors of this process.
 pub(super) const DESCRIPTORS: &str = "/proc/self/fd";
@@ -51,6 +69,107 @@ pub(crate) fn evict_from(file: &File, offset: u64) {
     let _ = fadvise(file, offset, None, Advice::DontNeed);
 }
 
+/// Reads from the page cache.
+pub(crate) fn read_cached(file: &File, bytes: &mut [u8], offset: u64) -> Cached {
+    // In recent kernels, `RWF_NOWAIT` submits the read of a missing page. That read would bypass
+    // the caller's limits, and submitting it blocks if the device's queue is full.
+    let hits = CONSECUTIVE_HITS.take();
+    if hits < TRUSTED_HITS && lacks_pages(file, offset, bytes.len() as u64) {
+        // A file system with a cache of its own, such as ZFS, lacks all pages. No page exists at
+        // this offset, so the read only tests for support.
+        const PAST_THE_END: u64 = 1 << 62;
+        return read_nowait(file, &mut [0], PAST_THE_END);
+    }
+
+    let cached = read_nowait(file, bytes, offset);
+    if cached == Cached::Hit {
+        CONSECUTIVE_HITS.set(hits.saturating_add(1));
+    }
+    cached
+}
+
+fn read_nowait(file: &File, bytes: &mut [u8], offset: u64) -> Cached {
+    let len = bytes.len();
+    match preadv2(file, &mut [IoSliceMut::new(bytes)], offset, ReadWriteFlags::NOWAIT) {
+        Ok(read) if read == len => Cached::Hit,
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => Cached::Unknown,
+        // A short read is not the end of the file. Linux 5.9 and 5.10 can even return 0.
+        Ok(_) | Err(_) => Cached::Miss,
+    }
+}
+
+/// Returns true if the page cache is known to lack a part of a range. That needs Linux 6.5.
+fn lacks_pages(file: &File, offset: u64, len: u64) -> bool {
+    static IS_PERMITTED: OnceLock<bool> = OnceLock::new();
+    if !IS_PERMITTED.get_or_init(survives_cachestat) {
+        return false;
+    }
+
+    let range = [offset, len];
+    let mut counts = [0_u64; 5];
+    // SAFETY: the arrays have the layouts of `cachestat_range` and `cachestat`, and outlive the call.
+    let result = unsafe {
+        libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0)
+    };
+
+    let [cached_pages, ..] = counts;
+    let page_bytes = rustix::param::page_size() as u64;
+    result == 0 && cached_pages < (offset + len).div_ceil(page_bytes) - offset / page_bytes
+}
+
+/// Returns false if a seccomp filter kills the caller of `cachestat`, as systemd's `@system-service`
+/// does. Only a child process can find that out safely.
+fn survives_cachestat() -> bool {
+    // SAFETY: the child only makes system calls without pointers, and `status` outlives its call.
+    unsafe {
+        if libc::prctl(libc::PR_GET_SECCOMP) == 0 {
+            return true;
+        }
+
+        let child = libc::fork();
+        if child == 0 {
+            libc::prctl(libc::PR_SET_DUMPABLE, 0_usize);
+            libc::syscall(SYS_CACHESTAT, -1, 0_usize, 0_usize, 0);
+            libc::_exit(0);
+        }
+        let mut status = 0;
+        child > 0 && libc::waitpid(child, &raw mut status, 0) == child && status == 0
+    }
+}
+
+/// Reads with `O_DIRECT`, through a temporary descriptor.
+pub(crate) fn read_direct(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+    const ALIGNMENT: usize = 4096;
+    let path = format!("{DESCRIPTORS}/{}", file.as_raw_fd());
+    let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path)?;
+
+    // The offset, the length and the address must all be aligned.
+    let skipped = (offset % ALIGNMENT as u64) as usize;
+    let len = (skipped + bytes.len()).next_multiple_of(ALIGNMENT);
+    let mut buffer = vec![0_u8; len + ALIGNMENT];
+    let padding = buffer.as_ptr().align_offset(ALIGNMENT);
+    let aligned = &mut buffer[padding..][..len];
+
+    let read = direct.read_at(aligned, offset - skipped as u64)?;
+    let wanted = aligned[..read].get(skipped..skipped + bytes.len());
+    bytes.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
+    Ok(())
+}
+
+/// Starts reading a range into the page cache. A failure only affects performance.
+pub(crate) fn prefetch(file: &File, offset: u64, len: u64) {
+    let _ = fadvise(file, offset, NonZeroU64::new(len), Advice::WillNeed);
+}
+
+/// Turns off the kernel's readahead. A failure only affects performance.
+pub(crate) fn disable_readahead(file: &File) {
+    let _ = fadvise(file, 0, None, Advice::Random);
+}
+
+pub(crate) fn is_on_tmpfs(file: &File) -> bool {
+    fstatfs(file).is_ok_and(|stat| stat.f_type == TMPFS)
+}
+
 /// Returns the capacity and the available bytes of the file system that holds `path`.
 pub(crate) fn disk_space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = statvfs(path)?;
@@ -81,7 +200,6 @@ pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
 
 /// Returns whether `path` is on tmpfs.
 pub fn is_in_memory(path: &Path) -> bool {
-    const TMPFS: FsWord = 0x0102_1994;
     statfs(path).is_ok_and(|stat| stat.f_type == TMPFS)
 }
 

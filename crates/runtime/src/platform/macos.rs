@@ -11,11 +11,13 @@ use std::{
 };
 
 use rustix::{
-    fs::{fcntl_fullfsync, fsync, statfs},
+    fs::{fcntl_fullfsync, fcntl_rdadvise, fsync, statfs},
     io::{Errno, retry_on_intr},
     process::{Resource, getrlimit},
     time::ClockId,
 };
+
+use crate::fs::Cached;
 
 /// The directory that lists the file descriptors of this process.
 pub(super) const DESCRIPTORS: &str = "/dev/fd";
@@ -53,6 +55,28 @@ pub fn start_writeback(file: &File) -> io::Result<()> {
 
 /// Does nothing, because macOS has no `posix_fadvise`.
 pub(crate) fn evict_from(_file: &File, _offset: u64) {}
+
+/// Reads nothing, because macOS has no `RWF_NOWAIT`.
+pub(crate) fn read_cached(_file: &File, _bytes: &mut [u8], _offset: u64) -> Cached {
+    Cached::Unknown
+}
+
+/// Fails, because `F_NOCACHE` would also affect the file's other readers.
+pub(crate) fn read_direct(_file: &File, _bytes: &mut [u8], _offset: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Starts reading a range into the page cache. A failure only affects performance.
+pub(crate) fn prefetch(file: &File, offset: u64, len: u64) {
+    let _ = fcntl_rdadvise(file, offset, len);
+}
+
+/// Keeps the readahead of macOS.
+pub(crate) fn disable_readahead(_file: &File) {}
+
+pub(crate) fn is_on_tmpfs(_file: &File) -> bool {
+    false
+}
 
 /// Returns the capacity and the available bytes of the file system that holds `path`.
 pub(crate) fn disk_space(path: &Path) -> io::Result<(u64, u64)> {

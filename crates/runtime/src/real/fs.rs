@@ -10,14 +10,18 @@ use std::{
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process,
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use rustix::fs::{FlockOperation, flock};
 use types::{sync::Mutex, timestamp::utc};
 
 use super::RealClock;
-use crate::{Clock, File, Fs, fs::FileLock, platform};
+use crate::{
+    Clock, File, Fs,
+    fs::{Cached, FileLock, is_media_error},
+    platform,
+};
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,11 +40,11 @@ impl Fs for RealFs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(RealFile(open_or_create(path)?)))
+        Ok(Arc::new(RealFile::new(open_or_create(path)?)))
     }
 
     fn open_existing(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(RealFile(fs::File::open(path)?)))
+        Ok(Arc::new(RealFile::new(fs::File::open(path)?)))
     }
 
     fn space(&self, path: &Path) -> (u64, u64) {
@@ -131,45 +135,85 @@ impl Fs for RealFs {
     }
 }
 
-struct RealFile(fs::File);
+struct RealFile {
+    file: fs::File,
+    /// Whether the file is on tmpfs. It is only set once a cached read has proved unsupported.
+    is_on_tmpfs: OnceLock<bool>,
+}
+
+impl RealFile {
+    fn new(file: fs::File) -> RealFile {
+        RealFile { file, is_on_tmpfs: OnceLock::new() }
+    }
+}
 
 impl fmt::Debug for RealFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.file.fmt(f)
     }
 }
 
 impl File for RealFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(bytes, offset)
+        self.file.read_exact_at(bytes, offset)
+    }
+
+    fn read_cached(&self, bytes: &mut [u8], offset: u64) -> Cached {
+        if self.is_on_tmpfs.get().is_none() {
+            match platform::read_cached(&self.file, bytes, offset) {
+                Cached::Unknown => {}
+                known => return known,
+            }
+        }
+
+        if !self.is_on_tmpfs.get_or_init(|| platform::is_on_tmpfs(&self.file)) {
+            return Cached::Unknown;
+        }
+        self.read_exact_at(bytes, offset).map_or(Cached::Miss, |()| Cached::Hit)
+    }
+
+    fn read_direct(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match platform::read_direct(&self.file, bytes, offset) {
+            // Direct I/O needs a descriptor, and support from the file system.
+            Err(error) if !is_media_error(&error) => self.read_exact_at(bytes, offset),
+            result => result,
+        }
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        platform::prefetch(&self.file, offset, len);
+    }
+
+    fn disable_readahead(&self) {
+        platform::disable_readahead(&self.file);
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        self.file.write_all_at(bytes, offset)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.file.set_len(len)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        platform::allocate(&self.0, len)
+        platform::allocate(&self.file, len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        platform::sync_data(&self.0)
+        platform::sync_data(&self.file)
     }
 
     fn start_writeback(&self) -> io::Result<()> {
-        platform::start_writeback(&self.0)
+        platform::start_writeback(&self.file)
     }
 
     fn evict_from(&self, offset: u64) {
-        platform::evict_from(&self.0, offset);
+        platform::evict_from(&self.file, offset);
     }
 }
 

@@ -24,7 +24,10 @@ use std::{
 use types::sync::{Condvar, Mutex};
 
 use super::image::{CrashMode, Image};
-use crate::{File, Fs, Rng, fs::FileLock};
+use crate::{
+    File, Fs, Rng,
+    fs::{Cached, FileLock},
+};
 
 /// An in-memory file system that can simulate crashes. Clones share the same disk.
 #[derive(Clone, Default)]
@@ -498,6 +501,15 @@ impl File for SimFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.disk.state.lock().check_power()?;
         self.image.lock().read(bytes, offset)
+    }
+
+    fn read_cached(&self, bytes: &mut [u8], offset: u64) -> Cached {
+        let is_evicted = types::buggify!("page cache miss");
+        if is_evicted || self.read_exact_at(bytes, offset).is_err() {
+            Cached::Miss
+        } else {
+            Cached::Hit
+        }
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, mpsc},
 };
 
-use runtime::{Fs, Rng, real::RealFs, sim::SimFs, task};
+use runtime::{Fs, Rng, fs::Cached, real::RealFs, sim::SimFs, task};
 
 /// Generates two tests for each named function, one on the real and one on the simulated file
 /// system. Each test gets its own directory.
@@ -39,6 +39,7 @@ macro_rules! on_both {
 on_both!(
     reads_return_bytes_written_at_offset,
     read_past_end_fails,
+    cached_and_direct_reads_are_exact,
     set_len_truncates_and_zero_extends,
     handles_share_file_contents,
     open_creates_file_only_in_existing_directory,
@@ -72,6 +73,30 @@ fn reads_return_bytes_written_at_offset(fs: &dyn Fs, dir: &Path) {
     file.read_exact_at(&mut bytes, 993).unwrap();
     assert_eq!(&bytes, b"\0\0helloworld");
     assert_eq!(file.len().unwrap(), 1005);
+}
+
+fn cached_and_direct_reads_are_exact(fs: &dyn Fs, dir: &Path) {
+    let contents: Vec<u8> = (0..20_000).map(|n| (n % 251) as u8).collect();
+    let file = fs.open(&dir.join("file")).unwrap();
+    file.write_all_at(&contents, 0).unwrap();
+    file.sync().unwrap();
+    file.evict_from(8192);
+
+    for range in [1..10, 4000..9000, 8192..12_288, 19_000..20_000] {
+        let expected = &contents[range.clone()];
+        let mut bytes = vec![0; range.len()];
+        let cached = file.read_cached(&mut bytes, range.start as u64);
+        assert!(cached != Cached::Hit || bytes == expected, "a short read is no hit");
+
+        bytes.fill(0);
+        file.read_direct(&mut bytes, range.start as u64).unwrap();
+        assert_eq!(bytes, expected);
+    }
+
+    for offset in [19_999, 20_000] {
+        assert_ne!(file.read_cached(&mut [0; 2], offset), Cached::Hit);
+        assert_eq!(kind(file.read_direct(&mut [0; 2], offset)), Some(io::ErrorKind::UnexpectedEof));
+    }
 }
 
 fn read_past_end_fails(fs: &dyn Fs, dir: &Path) {
