@@ -162,11 +162,35 @@ impl RaftLog {
         };
 
         for read in &reads {
+            assert!(
+                runtime::blocking::may_wait(),
+                "the log is read under a policy that forbids it"
+            );
             let result = read.perform(&self.shared.options.keyring, region, &mut entries);
             // A failed read poisons the log, as it does in the storage engine.
             result.map_err(|error| self.shared.poison.set(error))?;
         }
         Ok(entries)
+    }
+
+    /// Like [`entries`](RaftLog::entries), but returns `None` instead of reading from disk.
+    pub fn cached_entries(
+        &self,
+        region: u64,
+        low: u64,
+        high: u64,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<LogEntry>>> {
+        self.shared.poison.check()?;
+        let state = self.shared.state.lock();
+        let region_log = state.index.find(region, &(low..high))?;
+        if region_log.cached_entry(low).is_none() {
+            return Ok(None);
+        }
+
+        let (entries, uncached) = collect_cached(region_log, low, high, max_bytes);
+        assert!(uncached.is_empty(), "the cache should hold a suffix of the log");
+        Ok(Some(entries))
     }
 
     /// Returns the term of the entry at `index`, which must be in `base_index..=last_index`.

@@ -166,20 +166,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// later change must have applied the change at `index`, so that leader had already persisted a
     /// commit index that covers `index`.
     fn has_later_conf_change(&self, index: u64) -> bool {
-        let end = self.log.quorum_committed() + 1;
-        let mut next = index + 1;
-
-        while next < end {
-            let Ok(entries) = self.log.entries(next, end, self.config.max_apply_bytes) else {
-                break;
-            };
-            if entries.iter().any(|entry| entry.kind == EntryKind::ConfChange) {
-                return true;
-            }
-            let Some(last) = entries.last() else { break };
-            next = last.index + 1;
-        }
-        false
+        self.log.conf_changes_after(index).any(|change| change <= self.log.quorum_committed())
     }
 
     /// Steps down if a conf change has removed or demoted this leader and a quorum knows that the

@@ -14,7 +14,7 @@ use types::marks::{buggify, mutant, sometimes};
 
 use crate::{
     config::Config,
-    entry::{EntryKind, NUMBER_MAX},
+    entry::NUMBER_MAX,
     error::{Error, StorageError},
     message::{Message, MessageBody},
     node::{Node, Rng},
@@ -162,7 +162,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// that case, this function also advances the commit index to the first change.
     fn has_unapplied_conf_change(&mut self) -> bool {
         let Ok((previous, last)) = self.last_unapplied_conf_changes() else {
-            // Unreadable entries may contain a conf change. Retry at the next election timeout.
+            // Retry at the next election timeout.
             return true;
         };
         if let Some(index) = previous {
@@ -175,21 +175,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns the indexes of the last two unapplied conf changes in the log, as
     /// `(second to last, last)`.
     fn last_unapplied_conf_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
-        let mut previous = None;
-        let mut last = None;
-
-        let end = self.log.last_index() + 1;
-        let mut next = self.log.applied() + 1;
-        while next < end {
-            let entries = self.log.entries(next, end, self.config.max_apply_bytes)?;
-            let Some(entry) = entries.last() else { return Err(StorageError::Unavailable) };
-            next = entry.index + 1;
-            for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
-                previous = last;
-                last = Some(entry.index);
-            }
+        // An unapplied snapshot may include conf changes.
+        if self.log.applied() + 1 < self.log.first_index() {
+            return Err(StorageError::Compacted);
         }
-        Ok((previous, last))
+
+        let mut changes = self.log.conf_changes_after(self.log.applied());
+        let last = changes.next_back();
+        Ok((changes.next_back(), last))
     }
 
     /// Sends a vote or pre-vote request to every other voter. Sends nothing if the log cannot be

@@ -71,7 +71,7 @@ pub(crate) struct Log<S> {
     committed: u64,
     /// The highest commit index known to be durable on this node.
     durable_commit: u64,
-    /// The indexes of the conf change entries after `durable_commit`.
+    /// The indexes of the conf change entries after `durable_commit` or after `applied`.
     conf_changes: VecDeque<u64>,
     delivered: u64,
     /// The index of a committed conf change that removes this node and is being held back. That
@@ -162,13 +162,13 @@ impl<S: Storage> Log<S> {
         })
     }
 
-    /// Scans the entries after the durable commit index and records the conf changes among them.
+    /// Scans the unapplied entries and records the conf changes among them.
     /// Reads up to `max_bytes` at a time.
     pub(crate) fn find_conf_changes(&mut self, max_bytes: usize) -> Result<(), StorageError> {
         let end = self.last_index() + 1;
-        let mut next = self.durable_commit + 1;
+        let mut next = (self.applied + 1).max(self.first_index());
         while next < end {
-            let entries = self.entries(next, end, max_bytes)?;
+            let entries = self.storage.entries(next, end, max_bytes)?;
             let Some(last) = entries.last() else { return Err(StorageError::Unavailable) };
             next = last.index + 1;
             let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
@@ -200,17 +200,21 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns the index of the first conf change that the durable commit index does not cover.
-    #[cfg(any(debug_assertions, feature = "sim"))]
     pub(crate) fn unsynced_conf_change(&self) -> Option<u64> {
-        self.conf_changes.front().copied()
+        self.conf_changes_after(self.durable_commit).next()
+    }
+
+    /// Returns the indexes of the conf changes after `index`. It may omit applied ones.
+    pub(crate) fn conf_changes_after(&self, index: u64) -> impl DoubleEndedIterator<Item = u64> {
+        self.conf_changes.iter().copied().filter(move |change| *change > index)
     }
 
     /// Returns whether the commit index needs an fsync. An fsync is needed when a conf change is
     /// committed and no in-flight write contains a commit index that covers the change.
     pub(crate) fn must_sync_commit(&self) -> bool {
         let written = self.writes.back().map_or(0, |write| write.hard_state.commit);
-        let change = self.conf_changes.front();
-        change.is_some_and(|&change| change <= self.quorum_committed && written < change)
+        let change = self.unsynced_conf_change();
+        change.is_some_and(|change| change <= self.quorum_committed && written < change)
     }
 
     pub(crate) fn applied(&self) -> u64 {
@@ -270,13 +274,13 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns the entries in `low..high` that fit in `max_bytes`, and always at least one entry.
-    /// Fails with the same errors as [`Storage::entries`].
+    /// Returns `None` and fails like [`Storage::try_entries`].
     pub(crate) fn entries(
         &self,
         low: u64,
         high: u64,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
         debug_assert!(
             low < high && high <= self.last_index() + 1,
             "range {low}..{high} is empty or past the end of the log"
@@ -286,10 +290,11 @@ impl<S: Storage> Log<S> {
         }
 
         if low >= self.offset {
-            return Ok(self.unstable_range(low, high, max_bytes));
+            return Ok(Some(self.unstable_range(low, high, max_bytes)));
         }
 
-        let mut entries = self.storage.entries(low, high.min(self.offset), max_bytes)?;
+        let stored = self.storage.try_entries(low, high.min(self.offset), max_bytes)?;
+        let Some(mut entries) = stored else { return Ok(None) };
         // In-flight writes only replace entries from `offset` onwards, so the entries just read
         // from storage are not stale. Add unstable entries if they fit in `max_bytes`.
         if high > self.offset && entries.len() as u64 == self.offset - low {
@@ -299,7 +304,7 @@ impl<S: Storage> Log<S> {
                 entries.extend(self.unstable_range(self.offset, high, remaining_bytes));
             }
         }
-        Ok(entries)
+        Ok(Some(entries))
     }
 
     fn unstable_range(&self, low: u64, high: u64, max_bytes: usize) -> Vec<Entry> {
@@ -437,7 +442,7 @@ impl<S: Storage> Log<S> {
         self.quorum_committed = self.quorum_committed.max(index);
 
         // Stop before the first conf change that the durable commit index does not cover.
-        let max_commit = match self.conf_changes.front() {
+        let max_commit = match self.unsynced_conf_change() {
             Some(change) => change - 1,
             None => self.quorum_committed,
         };
@@ -450,7 +455,8 @@ impl<S: Storage> Log<S> {
     /// changes up to `index`.
     fn advance_durable_commit(&mut self, index: u64) {
         self.durable_commit = self.durable_commit.max(index);
-        while self.conf_changes.pop_front_if(|change| *change <= self.durable_commit).is_some() {}
+        let finished = self.durable_commit.min(self.applied);
+        while self.conf_changes.pop_front_if(|change| *change <= finished).is_some() {}
         self.commit_to(self.quorum_committed);
     }
 
@@ -585,7 +591,8 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns the next committed entries to apply, up to `max_bytes`. Only durable, undelivered
-    /// entries qualify. Returns no entries if the storage read fails.
+    /// entries qualify. Returns no entries if the storage read fails. Pauses the delivery if the
+    /// driver must fetch the entries.
     pub(crate) fn next_to_deliver(&mut self, max_bytes: usize) -> Vec<Entry> {
         let Some((low, high)) = self.deliverable() else { return Vec::new() };
         let count = (high - low + 1) as usize;
@@ -598,7 +605,10 @@ impl<S: Storage> Log<S> {
             }
             return kept;
         }
-        self.entries(low, high + 1, max_bytes).unwrap_or_default()
+
+        let Ok(entries) = self.entries(low, high + 1, max_bytes) else { return Vec::new() };
+        self.is_delivery_paused = entries.is_none();
+        entries.unwrap_or_default()
     }
 
     /// Marks the next `count` entries as delivered. If `held_removal` is set, holds back the entry

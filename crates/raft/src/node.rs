@@ -399,6 +399,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_invariants();
     }
 
+    /// Repeats the reads for which [`Storage::try_entries`] has returned `None`.
+    pub fn retry_entries(&mut self) {
+        self.log.pause_delivery(false);
+        if let Role::Leader(leader) = &mut self.role {
+            leader.must_send_appends = true;
+        }
+    }
+
+    /// Returns the index of the first committed entry in the next Ready, if it has any.
+    pub fn next_to_deliver(&self) -> Option<u64> {
+        self.log.deliverable().map(|(low, _)| low)
+    }
+
     /// Reports that the driver has applied all entries up to `index`.
     ///
     /// # Panics

@@ -126,7 +126,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let mut send = |body| outbox.push(Message { from: id, to, term, body });
             while should_send_append(progress, log, config, commit_to_send) {
                 match build_append(progress, log, config, term_start_index, term) {
-                    Ok(append) => send(append),
+                    Ok(Some(append)) => send(append),
+                    Ok(None) => break,
                     Err(StorageError::Compacted) => {
                         if let Some(snapshot) = build_snapshot(progress, log, now) {
                             send(snapshot);
@@ -607,14 +608,14 @@ fn should_send_append<S: Storage>(
 }
 
 /// Builds the next append for a follower and records it as sent. Returns `Compacted` if the
-/// follower needs a snapshot.
+/// follower needs a snapshot, and `None` if the driver must fetch the entries first.
 fn build_append<S: Storage>(
     progress: &mut Progress,
     log: &Log<S>,
     config: &Config,
     term_start_index: u64,
     term: u64,
-) -> Result<MessageBody, StorageError> {
+) -> Result<Option<MessageBody>, StorageError> {
     if progress.needs_snapshot {
         return Err(StorageError::Compacted);
     }
@@ -632,7 +633,8 @@ fn build_append<S: Storage>(
     let entries = if progress.next < end && may_have_entries {
         let max_bytes =
             if buggify!("raft: one entry per append") { 0 } else { config.max_message_bytes };
-        log.entries(progress.next, end, max_bytes)?
+        let Some(entries) = log.entries(progress.next, end, max_bytes)? else { return Ok(None) };
+        entries
     } else {
         Vec::new()
     };
@@ -653,7 +655,7 @@ fn build_append<S: Storage>(
         ProgressState::Snapshot { .. } => {}
     }
 
-    Ok(MessageBody::Append { index, log_term, entries, commit })
+    Ok(Some(MessageBody::Append { index, log_term, entries, commit }))
 }
 
 /// Builds a snapshot message for a follower and records it as sent. If the storage has no snapshot

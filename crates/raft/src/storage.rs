@@ -33,6 +33,18 @@ pub trait Storage {
     /// end of the log.
     fn entries(&self, low: u64, high: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError>;
 
+    /// Like [`entries`](Storage::entries), which the core only calls at startup. Returns `None`
+    /// instead of waiting for the disk. The driver must then fetch the entries, and call
+    /// [`Node::retry_entries`](crate::Node::retry_entries).
+    fn try_entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.entries(low, high, max_bytes).map(Some)
+    }
+
     /// Returns the term of the entry at `index`, which must be in `first_index - 1..=last_index`.
     ///
     /// # Errors

@@ -309,6 +309,8 @@ impl CourseNode {
             self.node
                 .log
                 .entries(first, last + 1, usize::MAX)
+                .transpose()
+                .expect("entries should be in memory")
                 .expect("log entries should be readable")
         } else {
             Vec::new()
