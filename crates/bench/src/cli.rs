@@ -42,8 +42,8 @@ enum BenchCommand {
     Workload(WorkloadCommand),
     /// Benchmark the cluster and a baseline in alternating rounds, and print the ratios.
     Compare(CompareArgs),
-    /// Measure fsync latency on a local disk, with and without a large concurrent write. Needs no
-    /// server.
+    /// Measure a local disk: fsyncs with and without a large concurrent write, and random reads.
+    /// Needs no server.
     Disk(DiskArgs),
     /// Run the TinyKV course's competition workload on three in-process stores with tiny regions
     /// that split constantly.

@@ -1,6 +1,6 @@
 //! Measures the fsync latency of a small log file, first on an idle disk and then while another
-//! thread writes a large file. No server is involved, so the result is the best that a store could
-//! achieve on this disk.
+//! thread writes a large file. Then measures random reads of that file. No server is involved, so
+//! the result is the best that a store could achieve on this disk.
 
 use std::{
     fmt,
@@ -8,13 +8,17 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
     thread,
     time::Duration,
 };
 
 use clap::Args;
 use hdrhistogram::Histogram;
+use runtime::{Fs, real::RealFs};
 use serde::Serialize;
 
 use super::{
@@ -35,6 +39,12 @@ const FILE_BYTES: u64 = 1 << 30;
 /// The bytes written to the large file per fsync, chosen to mimic how a store writes SSTs.
 const FILE_WRITE_BYTES: usize = 1 << 20;
 
+/// The size of a random read, which is that of an SST's block.
+const READ_BYTES: u64 = 4 << 10;
+
+/// The number of concurrent readers that saturate the disk.
+const READERS: u64 = 64;
+
 /// A counter that makes file names unique within this process.
 static FILE_COUNTER: AtomicU32 = AtomicU32::new(0);
 
@@ -45,17 +55,27 @@ pub(crate) struct DiskArgs {
     /// Defaults to the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Duration of each of the two measurements, in seconds.
+    /// Duration of each of the four measurements, in seconds.
     #[arg(long, default_value = "5", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
 }
 
-/// The rate and latency of log fsyncs.
+/// The rate and latency of fsyncs or reads.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct FsyncStats {
+pub(crate) struct IoStats {
     pub(crate) per_second: f64,
     pub(crate) p50_us: u64,
     pub(crate) p99_us: u64,
+}
+
+impl IoStats {
+    fn new(latencies: &Histogram<u64>, elapsed: Duration) -> IoStats {
+        IoStats {
+            per_second: latencies.len() as f64 / elapsed.as_secs_f64(),
+            p50_us: latencies.value_at_quantile(0.5),
+            p99_us: latencies.value_at_quantile(0.99),
+        }
+    }
 }
 
 /// The report of `bench disk`.
@@ -64,11 +84,15 @@ pub(crate) struct DiskReport {
     pub(crate) folder: PathBuf,
     pub(crate) seconds: f64,
     /// Log fsyncs with no concurrent writer.
-    pub(crate) alone: FsyncStats,
+    pub(crate) alone: IoStats,
     /// Log fsyncs while the large file is being written.
-    pub(crate) beside: FsyncStats,
+    pub(crate) beside: IoStats,
     /// The write throughput of the large file, in MB/s (10^6 bytes per second).
     pub(crate) mb_per_s: f64,
+    /// Random reads, one at a time.
+    pub(crate) serial_reads: IoStats,
+    /// Random reads by [`READERS`] threads.
+    pub(crate) parallel_reads: IoStats,
 }
 
 impl DiskReport {
@@ -83,8 +107,8 @@ pub(crate) async fn run(args: DiskArgs, json: bool) -> Result<(), Error> {
     print(&measure_disk(args.data_dir.as_deref(), args.seconds).await?, json)
 }
 
-/// Measures fsyncs on the idle disk and then during a large write, each for `length`. The files are
-/// created in `directory`, or in the system's temporary directory by default.
+/// Takes each measurement for `length`. The files are created in `directory`, or in the system's
+/// temporary directory by default.
 ///
 /// # Errors
 /// Returns `File` on an I/O error, or `Interrupted` if a signal arrives.
@@ -108,38 +132,45 @@ pub(crate) async fn measure_disk(
 }
 
 fn measure(directory: &Path, length: Duration) -> io::Result<DiskReport> {
-    let log = unlinked_file(directory)?;
+    let (log, _) = unlinked_file(directory)?;
     for offset in (0..LOG_BYTES).step_by(LOG_WRITE_BYTES) {
         log.write_all_at(&[0; LOG_WRITE_BYTES], offset)?;
     }
     log.sync_all()?;
     let alone = sync_for(&log, length, &Progress::new("idle disk"))?;
 
-    let file = unlinked_file(directory)?;
+    let (file, reader) = unlinked_file(directory)?;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(&file, &stop));
         let beside = sync_for(&log, length, &Progress::new("during large write"));
         stop.store(true, Ordering::Relaxed);
         let mb_per_s = writer.join().map_err(|_| io::Error::other("writer thread panicked"))??;
-        let directory = directory.to_owned();
-        let seconds = length.as_secs_f64();
-        Ok(DiskReport { folder: directory, seconds, alone, beside: beside?, mb_per_s })
+        Ok(DiskReport {
+            folder: directory.to_owned(),
+            seconds: length.as_secs_f64(),
+            alone,
+            beside: beside?,
+            mb_per_s,
+            serial_reads: read_for(&*reader, 1, length)?,
+            parallel_reads: read_for(&*reader, READERS, length)?,
+        })
     })
 }
 
 /// Creates a file and unlinks it immediately, so that its disk space is freed even if the process
-/// crashes.
-fn unlinked_file(directory: &Path) -> io::Result<File> {
+/// crashes. The second handle reads as a store does.
+fn unlinked_file(directory: &Path) -> io::Result<(File, Arc<dyn runtime::File>)> {
     let number = FILE_COUNTER.fetch_add(1, Ordering::Relaxed);
     let path = directory.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+    let reader = RealFs.open_existing(&path);
     fs::remove_file(&path)?;
-    Ok(file)
+    Ok((file, reader?))
 }
 
 /// Repeatedly writes a chunk to the log and fsyncs it, for `length`.
-fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<FsyncStats> {
+fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<IoStats> {
     let mut latencies: Histogram<u64> = histogram();
     let mut offset = 0;
     let started = clock::now();
@@ -151,10 +182,37 @@ fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Fsy
         offset = (offset + LOG_WRITE_BYTES as u64) % LOG_BYTES;
         progress.window(started.elapsed(), length, latencies.len(), 0);
     }
-    Ok(FsyncStats {
-        per_second: latencies.len() as f64 / started.elapsed().as_secs_f64(),
-        p50_us: latencies.value_at_quantile(0.5),
-        p99_us: latencies.value_at_quantile(0.99),
+    Ok(IoStats::new(&latencies, started.elapsed()))
+}
+
+/// Reads random blocks past the page cache on `readers` threads, for `length`.
+fn read_for(file: &dyn runtime::File, readers: u64, length: Duration) -> io::Result<IoStats> {
+    // Not every file system has direct I/O.
+    file.evict_from(0);
+    file.disable_readahead();
+
+    let blocks = file.len()? / READ_BYTES;
+    let started = clock::now();
+    let read = |seed| {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut latencies = histogram();
+        while latencies.is_empty() || started.elapsed() < length {
+            let before = clock::now();
+            file.read_direct(&mut [0; READ_BYTES as usize], rng.u64(..blocks) * READ_BYTES)?;
+            latencies.saturating_record(before.elapsed().as_micros() as u64);
+        }
+        io::Result::Ok(latencies)
+    };
+
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..readers).map(|n| scope.spawn(move || read(readers + n))).collect();
+        let mut latencies = histogram();
+        for thread in threads {
+            latencies +=
+                thread.join().map_err(|_| io::Error::other("reader thread panicked"))??;
+        }
+        Ok(IoStats::new(&latencies, started.elapsed()))
     })
 }
 
@@ -179,14 +237,23 @@ fn write_until(file: &File, stop: &AtomicBool) -> io::Result<f64> {
 impl fmt::Display for DiskReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}, {:.0} s per measurement", self.folder.display(), self.seconds)?;
-        writeln!(f, "{:<28} {:>9} {:>9} {:>9}", "", "fsyncs/s", "p50 ms", "p99 ms")?;
+
         let beside = format!("during {:.0} MB/s write", self.mb_per_s);
-        for (what, syncs) in [("idle disk", &self.alone), (beside.as_str(), &self.beside)] {
-            let ms = |us: u64| us as f64 / 1e3;
-            let FsyncStats { per_second, p50_us, p99_us } = *syncs;
-            writeln!(f, "{what:<28} {per_second:>9.0} {:>9.2} {:>9.2}", ms(p50_us), ms(p99_us))?;
-        }
-        write!(f, "p99 during the large write is {:.1}x the idle p99", self.p99_ratio())
+        writeln!(f, "{:<28} {:>9} {:>9} {:>9}", "", "fsyncs/s", "p50 ms", "p99 ms")?;
+        writeln!(f, "{:<28} {}", "idle disk", self.alone)?;
+        writeln!(f, "{beside:<28} {}", self.beside)?;
+        writeln!(f, "p99 during the large write is {:.1}x the idle p99", self.p99_ratio())?;
+
+        writeln!(f, "{:<28} {:>9} {:>9} {:>9}", "", "reads/s", "p50 ms", "p99 ms")?;
+        writeln!(f, "{:<28} {}", "1 random reader", self.serial_reads)?;
+        write!(f, "{:<28} {}", format!("{READERS} random readers"), self.parallel_reads)
+    }
+}
+
+impl fmt::Display for IoStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ms = |us: u64| us as f64 / 1e3;
+        write!(f, "{:>9.0} {:>9.2} {:>9.2}", self.per_second, ms(self.p50_us), ms(self.p99_us))
     }
 }
 
@@ -195,25 +262,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn measures_both_phases_and_leaves_no_files() {
+    fn measures_all_phases_and_leaves_no_files() {
         let directory =
             std::env::temp_dir().join(format!("bench-disk-test-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
         let report = measure(&directory, Duration::from_millis(50)).unwrap();
         assert!(report.alone.per_second > 0.0 && report.beside.per_second > 0.0, "{report:?}");
         assert!(report.mb_per_s > 0.0 && report.p99_ratio() > 0.0, "{report:?}");
+        assert!(report.serial_reads.per_second > 0.0 && report.parallel_reads.per_second > 0.0);
         fs::remove_dir(&directory).expect("directory should be empty");
     }
 
     #[test]
     fn report_shows_impact_of_large_write() {
-        let syncs = |p99_us| FsyncStats { per_second: 1200.0, p50_us: 800, p99_us };
+        let syncs = |p99_us| IoStats { per_second: 1200.0, p50_us: 800, p99_us };
         let report = DiskReport {
             folder: "/data".into(),
             seconds: 5.0,
             alone: syncs(2_000),
             beside: syncs(25_000),
             mb_per_s: 180.4,
+            serial_reads: syncs(1_000),
+            parallel_reads: syncs(9_000),
         };
         let lines = [
             "/data, 5 s per measurement",
@@ -221,6 +291,9 @@ mod tests {
             "idle disk                         1200      0.80      2.00",
             "during 180 MB/s write             1200      0.80     25.00",
             "p99 during the large write is 12.5x the idle p99",
+            "                               reads/s    p50 ms    p99 ms",
+            "1 random reader                   1200      0.80      1.00",
+            "64 random readers                 1200      0.80      9.00",
         ];
         assert_eq!(report.to_string(), lines.join("\n"));
     }
