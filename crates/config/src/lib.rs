@@ -400,6 +400,12 @@ settings! {
         scrub_interval "storage.scrub-interval": Duration = Duration::from_secs(7 * 24 * 3600);
         /// The maximum rate, in bytes per second, at which the scrub reads. 0 means no limit.
         scrub_max_bytes_per_sec "storage.scrub-max-bytes-per-sec": ByteSize = ByteSize::mib(16);
+        /// Whether network threads read SSTs from the page cache, with Linux's `RWF_NOWAIT`. If this
+        /// is false or unsupported, every miss of the block cache moves to another thread.
+        nowait_reads "storage.nowait-reads": bool = true;
+        /// An artificial latency for each read of an SST, to simulate a slow disk without a page
+        /// cache. For tests and benchmarks only. RocksDB ignores it.
+        test_read_delay "storage.test-read-delay": Duration = Duration::ZERO;
         /// Whether to keep pessimistic locks in the memory of the region's leader, without a Raft
         /// write. "auto" means true if the cluster was created at feature level 6 or above, and
         /// false in older clusters. As in TiKV, `pessimistic-txn.pipelined` must not be false.
@@ -501,6 +507,7 @@ settings! {
     /// threads that serve other requests.
     readpool: ReadPoolSettings {
         /// The number of threads in the read pool (minimum 2). 0 means the number of CPUs plus one.
+        /// Threads that wait for the disk do not count.
         max_thread_count "readpool.unified.max-thread-count": usize = 0;
         /// The maximum number of queued reads per read pool thread. One connection may use half of
         /// the queue. Further reads are rejected with a "server is busy" error.

@@ -47,6 +47,11 @@ const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 const ADMISSION_QUEUE_MIN: ByteSize = ByteSize::mib(8);
 const ADMISSION_QUEUE_MAX: ByteSize = ByteSize::mib(256);
 
+/// The bounds of [`MemorySettings::disk_threads`], and the part of the limit that affords one.
+const DISK_THREADS_MIN: u64 = 32;
+const DISK_THREADS_MAX: u64 = 128;
+const LIMIT_PER_DISK_THREAD: ByteSize = ByteSize::mib(4);
+
 /// The memory for the response to a request for a whole region: 144 MiB of data, 128 bytes for each
 /// of 1,440,000 keys, and a margin for a late split.
 const REGION_RESPONSE: ByteSize = ByteSize::mib(384);
@@ -122,6 +127,11 @@ impl MemorySettings {
     /// the store is overloaded.
     pub fn admission_queue(&self) -> ByteSize {
         self.limit.share(1, 32).clamp(ADMISSION_QUEUE_MIN, ADMISSION_QUEUE_MAX)
+    }
+
+    /// Returns the number of short reads that may wait for the disk at once. Each has a thread.
+    pub fn disk_threads(&self) -> usize {
+        (self.limit.0 / LIMIT_PER_DISK_THREAD.0).clamp(DISK_THREADS_MIN, DISK_THREADS_MAX) as usize
     }
 
     /// Returns the quota for responses that are being built or sent.
@@ -247,6 +257,8 @@ mod tests {
                 "Requests and responses above their share",
                 (3 * memory.requests().0 + memory.responses().0) / 4,
             ),
+            // Each has a stack, allocator pages and readahead buffers.
+            ("Threads that wait for the disk", memory.disk_threads() as u64 * (512 << 10)),
             ("One oversized response", memory.largest_response().0),
             ("Apply backlog", memory.apply_backlog().0),
             (

@@ -38,6 +38,20 @@ pub trait Source {
     /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
 
+    /// Returns how many ranges the source wants to [`prefetch`](Source::prefetch) at a time.
+    fn prefetch_len(&self) -> usize {
+        0
+    }
+
+    /// Hints that `ranges` are about to be read: with a get if `is_point`, and otherwise with a scan.
+    fn prefetch(
+        &self,
+        _ranges: &[KeyRange],
+        _direction: Direction,
+        _is_point: &dyn Fn(&KeyRange) -> bool,
+    ) {
+    }
+
     /// Returns the commit timestamp of the visible version of a key that was just read. Does not
     /// affect a scan in progress.
     fn commit_ts(&mut self, _key: &[u8]) -> Result<u64> {

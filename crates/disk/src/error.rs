@@ -126,6 +126,10 @@ pub enum Error {
     /// have had to skip a long run of tombstones. The engine is not poisoned.
     #[error("the read was interrupted")]
     Interrupted,
+    /// A read needs the disk, but its thread must not wait (`runtime::blocking`). The caller repeats
+    /// the read on another thread. The engine is not poisoned.
+    #[error("the data is not in memory")]
+    NotInMemory,
     /// A background thread has panicked, which is a bug.
     #[error("the engine's {thread} thread panicked: {message}")]
     Panicked {
@@ -191,9 +195,10 @@ impl Error {
     /// Returns the error class, which tells the caller how to react. Most engine errors are fatal.
     pub fn class(&self) -> ErrorClass {
         match self {
-            Error::CorruptData { .. } | Error::DiskFull { .. } | Error::Interrupted => {
-                ErrorClass::BackOff
-            }
+            Error::CorruptData { .. }
+            | Error::DiskFull { .. }
+            | Error::Interrupted
+            | Error::NotInMemory => ErrorClass::BackOff,
             Error::KeyLength { .. } => ErrorClass::Invalid,
             Error::Io { .. }
             | Error::Corrupt { .. }
@@ -222,7 +227,7 @@ impl Error {
             Error::Mismatch { .. } => Code::DataDirMismatch,
             Error::Undecryptable { .. } => Code::EncryptionKey,
             Error::KeyLength { .. } => Code::KeyTooLarge,
-            Error::Interrupted => Code::ServerIsBusy,
+            Error::Interrupted | Error::NotInMemory => Code::ServerIsBusy,
             Error::NotBuilt { .. } => Code::InvalidSetting,
         }
     }

@@ -31,6 +31,8 @@
 //! 8. **Corrupt user data** fails the reads that need it, and never causes a wrong result. The
 //!    default engine keeps working (see [`Engine::corrupt_ranges`]). RocksDB is poisoned.
 //! 9. **A full disk** makes the default engine's writes and syncs wait. RocksDB is poisoned.
+//! 10. **Waiting.** Inside [`runtime::blocking::in_memory`], a read or a range deletion that needs
+//!     user data from disk fails with [`Error::NotInMemory`]. Reads of metadata never fail that way.
 //!
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
@@ -54,6 +56,9 @@ mod middle;
 mod mutants;
 mod newest;
 mod open;
+#[cfg_attr(not(feature = "fjall"), expect(dead_code, reason = "only the default engine is paced"))]
+mod pacer;
+mod prefetch;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 // The tests of the WAL repair need no RocksDB, so they also run without it.
@@ -79,6 +84,8 @@ pub use metered::Meter;
 pub use mutants::MUTANTS;
 pub use newest::{past_versions, versioned};
 pub use open::{Compression, Options, finalize_upgrade, open, open_on};
+pub use pacer::{IoStatistics, Pacer};
+pub use prefetch::{PREFETCH_LOOKUPS, prefetch, prefetching, should_prefetch, touch_range};
 use types::{Bytes, Cf, KeyRange};
 
 use std::{borrow::Cow, fmt, path::PathBuf, sync::Arc, time::Duration};
@@ -92,6 +99,11 @@ pub const VERSION_BYTES: usize = 8;
 /// key-value pairs from SSTs.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 const TOMBSTONES_MAX: usize = 1024;
+
+/// A range with at most this many keys and bytes is deleted key by key. A range deletion would
+/// empty the row cache, and add a slice or a range tombstone to the backing engine.
+const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
+const SMALL_RANGE_BYTES: usize = 1 << 20;
 
 /// One value per column family, indexed by `cf as usize`.
 type PerCf<T> = [T; ColumnFamily::ALL.len()];
@@ -118,6 +130,13 @@ fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
         Err(Error::CorruptData { .. }) => Ok(fallback),
         read => read,
     }
+}
+
+/// Returns whether a read of `cf` may wait for the disk. Any thread may read metadata, which the
+/// default engine keeps in memory.
+#[inline]
+fn may_wait(cf: ColumnFamily) -> bool {
+    cf == ColumnFamily::Meta || runtime::blocking::may_wait()
 }
 
 /// A column family of an engine. Three hold user data and one holds the store's metadata.
@@ -323,6 +342,11 @@ pub trait Engine: fmt::Debug + Send + Sync {
         }
     }
 
+    /// Returns the pacer of the engine's disk I/O. Only the default engine has one.
+    fn pacer(&self) -> Option<&Arc<Pacer>> {
+        self.inner()?.pacer()
+    }
+
     /// Returns a function that lends memory to the block cache, if its size can change.
     fn block_cache_loan(&self) -> Option<CacheLoan> {
         None
@@ -376,7 +400,12 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     /// allows the row cache to store the version and the user value in one entry.
     #[expect(unused_variables, reason = "only implementations with a cache use the version")]
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
-        self.get(ColumnFamily::Default, &versioned(key, value_version))
+        self.get_existing(ColumnFamily::Default, &versioned(key, value_version))
+    }
+
+    /// Like [`get`](Snapshot::get), but faster if the key exists, and slower if it does not.
+    fn get_existing(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.get(cf, key)
     }
 
     /// Returns an iterator over `range`. The iterator is invalid until the first seek.

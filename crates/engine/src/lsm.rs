@@ -68,6 +68,7 @@ use self::{
 pub(crate) use self::{
     legacy::convert_error,
     manifest::{CfManifest, Manifest},
+    sst::Miss,
     table::TableRecord,
 };
 use crate::{
@@ -127,7 +128,7 @@ impl Core {
     fn checked<T>(&self, operation: impl FnOnce() -> Result<T>) -> Result<T> {
         self.poison.check()?;
         operation().map_err(|error| match error {
-            Error::DiskFull { .. } => error,
+            Error::DiskFull { .. } | Error::NotInMemory | Error::Interrupted => error,
             Error::CorruptData { .. } if self.has_slices() => {
                 self.compactor.notify();
                 error
@@ -140,7 +141,7 @@ impl Core {
 
     /// Runs a flush or a bulk load, and deletes its SSTs if they do not all fit on the disk.
     fn checked_write(&self, write: impl FnOnce() -> Result<()>) -> Result<()> {
-        let written = self.checked(write);
+        let written = runtime::blocking::allow(|| self.checked(write));
         if let Err(Error::DiskFull { .. }) = written {
             self.space.was_full.store(true, Ordering::Relaxed);
             while self.delete_replaced_files() {}
@@ -208,7 +209,7 @@ impl Core {
         self.compactor.set_load(Load::Busy);
         self.wait_for_compactions()?;
 
-        let output = Output { cf, sst_bytes: self.files.options.sst_bytes, is_bottom: true };
+        let output = Output::loaded(cf, self.files.options.sst_bytes);
         self.files.with_sequence(|seqno| {
             let mut allowance = Allowance::new(Purpose::NewData);
             let mut entries = pairs
@@ -379,6 +380,10 @@ impl Engine for Lsm {
 
     fn postpone_compactions(&self) {
         self.core.compactor.postpone();
+    }
+
+    fn pacer(&self) -> Option<&Arc<crate::Pacer>> {
+        Some(&self.core.files.caches.pacer)
     }
 
     fn block_cache_loan(&self) -> Option<crate::CacheLoan> {

@@ -387,6 +387,7 @@ impl Engine for MemoryEngine {
 impl Snapshot for MemorySnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
+        simulate_miss(cf)?;
         self.corruption.check(cf, || KeyRange::point(key))?;
         if let Some(cached) = self.shared.rows.get(cf, key, self.number) {
             return Ok(cached);
@@ -398,6 +399,7 @@ impl Snapshot for MemorySnapshot {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         self.shared.check_read()?;
+        simulate_miss(ColumnFamily::Write)?;
         self.corruption.check(ColumnFamily::Write, || newest::range(key))?;
         let find = || newest::find(key, |cf, range| self.iter(cf, range));
         self.shared.rows.newest_or(key, self.number, find)
@@ -405,6 +407,7 @@ impl Snapshot for MemorySnapshot {
 
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
+        simulate_miss(ColumnFamily::Default)?;
         self.corruption.check(ColumnFamily::Default, || newest::range(key))?;
         let find = || {
             let stored = newest::versioned(key, value_version);
@@ -415,6 +418,7 @@ impl Snapshot for MemorySnapshot {
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.shared.check_read()?;
+        simulate_miss(cf)?;
         let cursor = Cursor::new(&self.trees[cf], range);
         Ok(Box::new(MemoryIter {
             cursor,
@@ -424,6 +428,14 @@ impl Snapshot for MemorySnapshot {
             shared: self.shared.clone(),
         }))
     }
+}
+
+/// Treats each read as a possible cache miss, so that tests on this engine check their threads too.
+fn simulate_miss(cf: ColumnFamily) -> Result<()> {
+    if !crate::may_wait(cf) && types::buggify!("engine: cache miss") {
+        return Err(Error::NotInMemory);
+    }
+    Ok(())
 }
 
 impl fmt::Debug for MemorySnapshot {

@@ -11,7 +11,7 @@ use std::{
 
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor};
+use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor, prefetch::is_probing};
 
 /// The work that a meter charges for a seek and for a point read, measured in iterator steps.
 const SEEK_COST: u64 = 8;
@@ -121,6 +121,7 @@ impl fmt::Debug for Meter {
     }
 }
 
+/// A snapshot that charges its reads to a meter, except for those that only prefetch.
 #[derive(Debug)]
 struct Metered {
     snapshot: Arc<dyn Snapshot>,
@@ -129,11 +130,16 @@ struct Metered {
 
 impl Metered {
     fn charge_get(&self, value: Option<Bytes>) -> Result<Option<Bytes>> {
-        self.meter.spend(GET_COST, value.as_ref().map_or(0, Bytes::len))?;
+        if !is_probing() {
+            self.meter.spend(GET_COST, value.as_ref().map_or(0, Bytes::len))?;
+        }
         Ok(value)
     }
 
     fn wrap_iter(&self, cf: ColumnFamily, iter: Box<dyn Iter>) -> Box<dyn Iter> {
+        if is_probing() {
+            return iter;
+        }
         Box::new(MeteredIter { iter, cf, meter: Arc::clone(&self.meter) })
     }
 }
@@ -145,8 +151,10 @@ impl Snapshot for Metered {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         let newest = self.snapshot.newest(key)?;
-        self.meter.count_versions(1);
-        self.meter.spend(GET_COST, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
+        if !is_probing() {
+            self.meter.count_versions(1);
+            self.meter.spend(GET_COST, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
+        }
         Ok(newest)
     }
 
@@ -157,9 +165,10 @@ impl Snapshot for Metered {
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         Ok(self.wrap_iter(
             cf,
-            match self.meter.refill {
-                None => self.snapshot.iter_bounded(cf, range)?,
-                Some(_) => self.snapshot.iter(cf, range)?,
+            if self.meter.refill.is_none() || is_probing() {
+                self.snapshot.iter_bounded(cf, range)?
+            } else {
+                self.snapshot.iter(cf, range)?
             },
         ))
     }

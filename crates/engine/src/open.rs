@@ -69,6 +69,8 @@ pub struct Options {
     pub write_buffer_bytes: u64,
     /// The maximum number of SSTs to keep open. Other SSTs are reopened on demand.
     pub open_files: u16,
+    /// Whether to use [`File::read_cached`](runtime::File::read_cached). Only the default engine does.
+    pub nowait_reads: bool,
     /// The number of compaction threads, at least 1.
     pub worker_threads: usize,
     /// The compression of new SSTs.
@@ -97,6 +99,7 @@ impl Default for Options {
             block_bytes: 4 << 10,
             write_buffer_bytes: 0,
             open_files: 128,
+            nowait_reads: true,
             worker_threads: 2,
             compression: Compression::Auto,
             format: Format::NEWEST,

@@ -121,6 +121,8 @@ struct View(Arc<ViewInner>);
 struct ViewInner {
     /// Read options bound to `snapshot`.
     options: ReadOptions,
+    /// The same options for a read that must not wait for the disk.
+    cached_options: ReadOptions,
     /// The RocksDB snapshot. It borrows from `core` (see [`View::new`]) and must be dropped first.
     /// Fields are dropped in declaration order, so this field must stay above `core`.
     snapshot: RocksSnapshot<'static>,
@@ -399,18 +401,22 @@ impl View {
         };
         let mut options = ReadOptions::default();
         options.set_snapshot(&snapshot);
-        View(Arc::new(ViewInner { options, snapshot, core }))
+        let mut cached_options = ReadOptions::default();
+        cached_options.set_snapshot(&snapshot);
+        cached_options.set_read_tier(::rust_rocksdb::ReadTier::BlockCache);
+        View(Arc::new(ViewInner { options, cached_options, snapshot, core }))
     }
 }
 
 impl Snapshot for View {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        let ViewInner { options, core, .. } = &*self.0;
+        let ViewInner { options, cached_options, core, .. } = &*self.0;
+        let options = if crate::may_wait(cf) { options } else { cached_options };
         core.poison.check()?;
         let found = core
             .database
             .get_pinned_cf_opt(core.cf_handle(cf), key, options)
-            .map_err(|error| core.fail("point read", error))?;
+            .map_err(|error| core.fail_read("point read", error))?;
         Ok(found.as_deref().map(Bytes::copy_from_slice))
     }
 
@@ -537,6 +543,14 @@ impl Core {
     /// Poisons the engine with `error` and returns the error to report to the caller.
     fn fail(&self, operation: &'static str, error: ::rust_rocksdb::Error) -> Error {
         self.poison.set(convert_error(operation, &self.path, &error))
+    }
+
+    /// Like [`fail`](Core::fail), except for a miss of a read that only uses the block cache.
+    fn fail_read(&self, operation: &'static str, error: ::rust_rocksdb::Error) -> Error {
+        match error.kind() {
+            ::rust_rocksdb::ErrorKind::Incomplete => Error::NotInMemory,
+            _ => self.fail(operation, error),
+        }
     }
 }
 

@@ -47,8 +47,8 @@ use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
-    Snapshot, Stalls, Statistics, WriteBatch, arena::Arena, batch::owned, load, open::Environment,
-    or_if_corrupt, row_cache::RowCache, tree::Tree,
+    SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, arena::Arena,
+    batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -58,11 +58,6 @@ pub(crate) const CHANGE_OVERHEAD: usize = 128;
 /// The amount of buffer capacity that a range deletion uses. This limits the number of buffered
 /// ranges, which every read has to search.
 const RANGE_DELETION_OVERHEAD: usize = 64 << 10;
-
-/// A range with at most this many keys and bytes is deleted key by key. A range deletion would
-/// empty the row cache, and add a slice or a range tombstone to the backing engine.
-const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
-const SMALL_RANGE_BYTES: usize = 1 << 20;
 
 /// An idle write buffer is only flushed to SSTs if at least this many bytes were written since the
 /// last flush.
@@ -457,8 +452,11 @@ impl Core {
 
         let mut in_base_flags = Vec::with_capacity(batch.len());
         for key in puts {
-            let is_in_base = base.get(LOCK_CF, key).map(|lock| lock.is_some());
-            in_base_flags.push(or_if_corrupt(is_in_base, true)?);
+            // A wrong `true` only costs a tombstone, which is cheaper than a wait for the disk.
+            in_base_flags.push(match runtime::blocking::in_memory(|| base.get(LOCK_CF, key)) {
+                Err(Error::NotInMemory) => true,
+                lock => or_if_corrupt(lock.map(|lock| lock.is_some()), true)?,
+            });
         }
         Ok((generation, in_base_flags))
     }

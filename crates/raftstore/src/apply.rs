@@ -14,13 +14,15 @@
 
 mod changes;
 mod deferred;
+mod prefetch;
 mod region;
 mod replace;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use engine::{Engine, WriteBatch};
+use engine::{Engine, Snapshot, WriteBatch};
 use raft::{ConfChange, Entry, EntryKind};
+use runtime::blocking;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use types::{
@@ -40,6 +42,7 @@ use crate::{
 };
 
 pub use changes::{Changes, Written};
+pub use prefetch::Prefetch;
 pub(crate) use region::AppliedRegion;
 pub use replace::{RangeJob, RangeJobResult};
 
@@ -57,13 +60,18 @@ pub trait StateMachine: Send {
     /// every replica runs it.
     ///
     /// # Errors
-    /// Returns only engine errors, which stop the store. An invalid command must be reported in the
-    /// response instead.
+    /// Returns only engine errors, and only before the command has had an effect. An invalid
+    /// command must be reported in the response instead.
     fn apply(
         &mut self,
         command: &Bytes,
         changes: &mut Changes<'_>,
     ) -> Result<Self::Response, engine::Error>;
+
+    /// Reads the data that applying `command` needs, so that the engine caches it.
+    fn touch(_command: &Bytes, _snapshot: &dyn Snapshot) -> Result<(), engine::Error> {
+        Ok(())
+    }
 
     /// Returns true if applying `command` can take long even though the command is small. The poll
     /// thread never applies such a command itself.
@@ -138,6 +146,8 @@ pub enum Task {
     },
     /// Completes the task that started a [`RangeJob`].
     Finish(RangeJobResult),
+    /// Resumes the entries that have waited for a [`Prefetch`].
+    Prefetched,
     /// Writes a tombstone for a destroyed peer and deletes its data.
     Destroy {
         /// The region to record in the tombstone.
@@ -300,6 +310,8 @@ pub struct Applier<M> {
     /// A buffer for the changes of one command.
     pub(crate) pending: Vec<Modify>,
     deferred: deferred::Deferred,
+    /// The last index of each region in the prefetch that has just finished.
+    prefetched: BTreeMap<RegionId, u64>,
 }
 
 impl<M> fmt::Debug for Applier<M> {
@@ -319,12 +331,13 @@ impl<M: StateMachine> Applier<M> {
             jobs: Vec::new(),
             pending: Vec::new(),
             deferred: Default::default(),
+            prefetched: BTreeMap::new(),
         }
     }
 
     /// Runs `tasks`. On return, the writes of all results are in the engine but not fsynced. The
-    /// caller must then [take the jobs](Applier::take_jobs). A task that starts a job or depends on
-    /// one has its result in a later call.
+    /// caller must then [take the jobs](Applier::take_jobs) and [the prefetch](Applier::take_prefetch).
+    /// A task that starts or depends on either has its result in a later call.
     ///
     /// # Errors
     /// Returns an error if the engine fails or an entry is missing or cannot be decoded. The store
@@ -396,6 +409,14 @@ impl<M: StateMachine> Applier<M> {
                     self.run_task(task, results)?;
                 }
             }
+            Task::Prefetched => {
+                let (prefetched, tasks) = self.deferred.on_prefetched();
+                self.prefetched = prefetched;
+                for task in tasks {
+                    self.run_task(task, results)?;
+                }
+                self.prefetched.clear();
+            }
             Task::Destroy { region, ranges } => {
                 results.extend(self.start_destroy(region, ranges));
             }
@@ -456,7 +477,10 @@ impl<M: StateMachine> Applier<M> {
             self.flush()?;
         }
 
-        for entry in &entries {
+        // A prefetched entry may wait for the disk, or a cache that is too small would stop its region.
+        let last_prefetched = self.prefetched.get(&region_id).copied().unwrap_or(0);
+
+        for (position, entry) in entries.iter().enumerate() {
             let index = entry.index;
             let term = entry.term;
             if index <= replica.applied.index || replica.is_removed || replica.is_halted {
@@ -472,8 +496,20 @@ impl<M: StateMachine> Applier<M> {
 
             let outcome = match entry.kind {
                 EntryKind::Normal => {
-                    match self.apply_normal(replica, entry, &mut effects, &mut written) {
-                        // A command reads before it writes, so the entry has had no effect.
+                    let mut apply =
+                        || self.apply_normal(replica, entry, &mut effects, &mut written);
+                    let outcome =
+                        if index > last_prefetched { blocking::in_memory(apply) } else { apply() };
+
+                    // A command reads before it writes, so a failed entry has had no effect.
+                    match outcome {
+                        Err(Error::Engine(engine::Error::NotInMemory)) => {
+                            sometimes!("store: applier defers entries that need the disk");
+                            let entries = entries[position..].to_vec();
+                            self.deferred
+                                .on_miss(replica, Task::Entries { region_id, peer_id, entries });
+                            break;
+                        }
                         Err(Error::Engine(error)) if error.is_corrupt_data() => {
                             replica.is_halted = true;
                             effects.push(Effect::Halted);

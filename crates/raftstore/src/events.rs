@@ -16,6 +16,7 @@ use crate::{
     snapshot::Descriptor,
     split_check::{SplitCheck, SplitJob},
     state::ApplyState,
+    store::{EntryFetch, FetchedEntries},
 };
 
 /// An input to [`Store::step`](crate::Store::step).
@@ -37,6 +38,8 @@ pub enum Input<A> {
     Applied(Vec<Applied<A>>),
     /// All engine writes that preceded the last [`Output::SyncEngine`] are durable.
     EngineSynced,
+    /// The result of [`Output::FetchEntries`].
+    EntriesFetched(FetchedEntries),
     /// The result of [`Output::GenerateSnapshot`].
     SnapshotGenerated {
         /// The snapshot's region.
@@ -133,6 +136,8 @@ pub enum Output<A> {
     MaintainLog,
     /// Fsync the engine, then deliver [`Input::EngineSynced`].
     SyncEngine,
+    /// Read entries on another thread ([`EntryFetch::run`]), then deliver [`Input::EntriesFetched`].
+    FetchEntries(EntryFetch),
     /// Pass this task to the applier.
     Apply(Task),
     /// Open a received snapshot and pass it to the applier as [`Task::Install`].

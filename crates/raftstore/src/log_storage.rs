@@ -34,6 +34,18 @@ struct Pending {
     snapshot: Option<Snapshot>,
     /// The IDs of the peers for which Raft has requested a snapshot in vain.
     requests: Vec<u64>,
+    /// The uncached entries that Raft has asked for.
+    missed: Vec<EntryRange>,
+    /// Runs of entries that the driver has read from disk for the next Ready.
+    fetched: Vec<Vec<LogEntry>>,
+}
+
+/// The arguments of a read of entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EntryRange {
+    pub(crate) low: u64,
+    pub(crate) high: u64,
+    pub(crate) max_bytes: usize,
 }
 
 impl LogStorage {
@@ -79,6 +91,56 @@ impl LogStorage {
     #[inline]
     pub(crate) fn take_requests(&self) -> Vec<u64> {
         self.take(|pending| &mut pending.requests)
+    }
+
+    /// Drops the fetched entries, and returns the uncached entries that Raft has asked for.
+    #[inline]
+    pub(crate) fn take_missed(&self) -> Vec<EntryRange> {
+        self.take(|pending| {
+            pending.fetched = Vec::new();
+            &mut pending.missed
+        })
+    }
+
+    /// Provides entries to Raft until the next call to [`LogStorage::take_missed`].
+    pub(crate) fn set_fetched(&self, fetched: Vec<Vec<LogEntry>>) {
+        self.pending.borrow_mut().get_or_insert_default().fetched = fetched;
+    }
+
+    /// Returns whether a run of fetched entries starts at `index`.
+    pub(crate) fn has_fetched(&self, index: u64) -> bool {
+        self.pending
+            .borrow()
+            .iter()
+            .flat_map(|pending| &pending.fetched)
+            .any(|run| run[0].index == index)
+    }
+
+    /// Returns the start of `range` if it has been fetched, and otherwise records a miss.
+    #[cold]
+    fn fetched(&self, range: EntryRange) -> Option<Vec<LogEntry>> {
+        let mut pending = self.pending.borrow_mut();
+        let pending = pending.get_or_insert_default();
+
+        // Another leader may have replaced entries during the fetch. They then have a new term.
+        let is_current = |entry: &LogEntry| {
+            self.log.term(self.region.0, entry.index).is_ok_and(|term| term == entry.term)
+        };
+        let is_usable =
+            |run: &&Vec<LogEntry>| run[0].index == range.low && run.last().is_some_and(is_current);
+        let Some(run) = pending.fetched.iter().find(is_usable) else {
+            if pending.missed.iter().all(|missed| missed.low != range.low) {
+                pending.missed.push(range);
+            }
+            return None;
+        };
+
+        let mut bytes = 0;
+        let fits = |entry: &&LogEntry| {
+            bytes += entry.data.len() + RaftLog::ENTRY_OVERHEAD;
+            entry.index == range.low || (entry.index < range.high && bytes <= range.max_bytes)
+        };
+        Some(run.iter().take_while(fits).cloned().collect())
     }
 
     /// Provides a generated snapshot to Raft.
@@ -151,9 +213,23 @@ impl raft::Storage for LogStorage {
     }
 
     fn entries(&self, low: u64, high: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError> {
+        // Only a peer that starts with a log gets here. After the store's own start, that takes a
+        // failed installation or an unsafe recovery.
         let entries =
-            self.log.entries(self.region.0, low, high, max_bytes).map_err(storage_error)?;
-        entries.into_iter().map(from_log).collect()
+            runtime::blocking::allow(|| self.log.entries(self.region.0, low, high, max_bytes));
+        entries.map_err(storage_error)?.into_iter().map(from_log).collect()
+    }
+
+    fn try_entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        let cached =
+            self.log.cached_entries(self.region.0, low, high, max_bytes).map_err(storage_error)?;
+        let entries = cached.or_else(|| self.fetched(EntryRange { low, high, max_bytes }));
+        entries.map(|entries| entries.into_iter().map(from_log).collect()).transpose()
     }
 
     fn term(&self, index: u64) -> Result<u64, StorageError> {

@@ -5,7 +5,7 @@
 //!    │                          ▲         │        │
 //!    │ lease reads              │         ▼        ▼
 //!    └──────► Views             ├───── raft-log  raft-apply: Applier
-//!                               └───── raft-jobs, raft-sync, raft-generate, raft-install
+//!                               └───── raft-jobs, raft-sync and the other job threads
 //! ```
 //!
 //! | thread | owns | waits for |
@@ -17,6 +17,8 @@
 //! | `raft-jobs` | - | split checks, and deletions of received snapshots |
 //! | `raft-generate` | - | requests for snapshots |
 //! | `raft-install` | - | the applier's [jobs](crate::apply::RangeJob) |
+//! | `raft-fetch` | - | requests for uncached log entries |
+//! | `raft-prefetch` | - | the applier's [cache misses](crate::apply::Prefetch) |
 //!
 //! A handoff to another thread takes about a third as long as an fsync. When the inbox is empty,
 //! the poll thread therefore fsyncs the log and applies entries inline. Under load, it offloads

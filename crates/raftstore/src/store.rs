@@ -47,7 +47,7 @@ use types::{
 use self::{
     health::{leader_shedding, prober, repair, watchdog},
     liveness::{hibernate, promises},
-    log::{gc::LogGc, truncations::Truncations},
+    log::{fetcher::Fetcher, gc::LogGc, truncations::Truncations},
     placement::{drain, merger, reports, split_checker},
     read::{checks::FollowerReads, resolved},
     region_map::RegionMap,
@@ -75,6 +75,7 @@ pub(crate) use context::Context;
 pub use health::StoreHealth;
 pub(crate) use lifecycle::initial_log;
 pub(crate) use liveness::promises::PROMISE_TICKS_MAX;
+pub use log::fetcher::{EntryFetch, FetchedEntries};
 pub(crate) use log::hold::LogHold;
 pub use open::bootstrap;
 pub use read::checks::check_read;
@@ -114,6 +115,9 @@ pub struct Store<A> {
     syncing: Option<Vec<AfterSync>>,
     truncations: Truncations,
     log_gc: LogGc,
+    fetcher: Fetcher,
+    /// See [`StoreHealth::elections`].
+    elections: u64,
     disk_space: DiskSpace,
     apply_queue: apply_queue::ApplyQueue,
     backlog: backlog::Backlog,
@@ -181,6 +185,7 @@ impl<A> Store<A> {
                     self.on_applied(applied)?;
                 }
             }
+            Input::EntriesFetched(fetched) => self.fetcher.on_fetched(cx, fetched),
             Input::EngineSynced => self.on_engine_synced()?,
             Input::DiskSpace(disk_space) => {
                 self.disk_space = disk_space;
@@ -271,6 +276,7 @@ impl<A> Store<A> {
         // Completing a Ready can produce another one, so repeat until no peer has any.
         let mut must_sync = false;
         self.apply_queue.advance(&mut self.cx);
+        self.fetcher.advance(&mut self.cx);
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
             must_sync |= self.persist_readies(&dirty)?;
@@ -287,6 +293,7 @@ impl<A> Store<A> {
                 }
             }
             self.apply_queue.advance(&mut self.cx);
+            self.fetcher.advance(&mut self.cx);
         }
         self.hibernator.leases.publish(&mut self.cx);
         self.regions.release_accepted();
@@ -331,6 +338,11 @@ impl<A> Store<A> {
                 if !ready.is_complete() {
                     persisting.push((region_id, ready));
                 }
+            }
+
+            let missed = peer.node.storage().take_missed();
+            if !missed.is_empty() {
+                self.fetcher.request(&mut self.cx, region_id, missed);
             }
         }
 
@@ -459,7 +471,10 @@ impl<A> Store<A> {
                 continue;
             }
 
+            let was_follower = peer.node.role().role == raft::RoleKind::Follower;
             peer.node.tick();
+            self.elections +=
+                u64::from(was_follower && peer.node.role().role != raft::RoleKind::Follower);
             if peer.is_leader() || peer.node.has_ready() {
                 cx.dirty.push(region_id);
             }

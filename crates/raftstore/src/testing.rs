@@ -71,6 +71,7 @@ pub struct Node {
     /// The peak number of concurrent snapshot generation jobs.
     pub max_snapshot_jobs: usize,
     checks: VecDeque<SplitJob>,
+    fetches: VecDeque<store::EntryFetch>,
     /// The last published view of each peer.
     pub views: BTreeMap<RegionId, PeerView>,
     /// The same views as readers see them, with leases that expire in virtual time.
@@ -138,6 +139,7 @@ enum Job {
     Range,
     GenerateSnapshot,
     CheckSplit,
+    FetchEntries,
 }
 
 /// The outputs that the cluster performs after all other outputs of a store's loop iteration.
@@ -338,6 +340,7 @@ impl Cluster {
             snapshot_jobs: VecDeque::new(),
             max_snapshot_jobs: 0,
             checks: VecDeque::new(),
+            fetches: VecDeque::new(),
             views: BTreeMap::new(),
             reader_views: Views::new(self.clock.clone(), Duration::from_millis(TICK)),
             tick_times: TickTimes::new(self.clock.monotonic()),
@@ -598,6 +601,7 @@ impl Cluster {
             }
             Output::CheckReadTs { .. } | Output::ResolveFinished => {}
             Output::CheckSplit(job) => node.checks.push_back(job),
+            Output::FetchEntries(fetch) => node.fetches.push_back(fetch),
             Output::AskSplit { region, keys } => deferred.split_requests.push((region, keys)),
             Output::ReportSplit { regions } => self.reported_splits.push(regions),
             Output::LeadersDrained { transferred, remaining } => {
@@ -654,6 +658,7 @@ impl Cluster {
             (Job::Range, !node.range_jobs.is_empty() && !self.range_jobs_paused.contains(&id)),
             (Job::GenerateSnapshot, !node.snapshot_jobs.is_empty()),
             (Job::CheckSplit, !node.checks.is_empty()),
+            (Job::FetchEntries, !node.fetches.is_empty()),
         ];
         let ready_jobs: Vec<Job> =
             jobs.into_iter().filter(|(_, is_ready)| *is_ready).map(|(job, _)| job).collect();
@@ -680,6 +685,7 @@ impl Cluster {
                     node.applier.check_invariants().unwrap();
                 }
                 node.range_jobs.extend(node.applier.take_jobs());
+                node.tasks.extend(node.applier.take_prefetch().map(|_| Task::Prefetched));
                 Input::Applied(results)
             }
             Job::Range => {
@@ -696,6 +702,9 @@ impl Cluster {
                 };
                 Input::SnapshotGenerated { region_id, descriptor }
             }
+            Job::FetchEntries => Input::EntriesFetched(
+                node.fetches.pop_front().unwrap().run(&node.store.cx.log).unwrap(),
+            ),
             Job::CheckSplit => {
                 let job = node.checks.pop_front().unwrap();
                 let found = job.run(&*node.engine, KeyEncoding::Raw);

@@ -42,7 +42,7 @@ pub async fn enter_heavy() {
 }
 
 /// Runs `poll` with the current pool set to `pool`. Returns the result of `poll`, and whether the
-/// task called [`enter_heavy`].
+/// task called [`enter_heavy`]. The task must not wait for the disk.
 pub fn poll_on<T>(pool: Pool, poll: impl FnOnce() -> T) -> (T, bool) {
     struct Restore((Pool, bool));
     impl Drop for Restore {
@@ -51,7 +51,7 @@ pub fn poll_on<T>(pool: Pool, poll: impl FnOnce() -> T) -> (T, bool) {
         }
     }
     let _restore = Restore(CURRENT.replace((pool, false)));
-    let result = poll();
+    let result = crate::blocking::forbid(poll);
     (result, CURRENT.get().1)
 }
 

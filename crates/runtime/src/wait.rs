@@ -21,6 +21,8 @@ pub enum Wait {
     ReadIndex,
     /// A read is in the read pool.
     ReadPool,
+    /// A read waits for the disk, or for its turn to use the disk.
+    Disk,
     /// The memory quota for responses is exhausted.
     Memory,
     /// A request to the scheduler is in flight.
@@ -36,9 +38,11 @@ pub struct Notes {
     pub wait: Wait,
     /// How long another thread worked for the future during the wait before the poll.
     pub work: Duration,
+    /// How long that thread waited for the disk. This is not part of `work`.
+    pub disk: Duration,
 }
 
-const NO_NOTES: Notes = Notes { wait: Wait::Other, work: Duration::ZERO };
+const NO_NOTES: Notes = Notes { wait: Wait::Other, work: Duration::ZERO, disk: Duration::ZERO };
 
 thread_local! {
     static NOTES: Cell<Notes> = const { Cell::new(NO_NOTES) };
@@ -67,8 +71,8 @@ impl Wait {
 }
 
 /// Notes that another thread worked for the current future during the wait that has just ended.
-pub fn note_work(work: Duration) {
-    NOTES.set(Notes { work, ..NOTES.get() });
+pub fn note_work(work: Duration, disk: Duration) {
+    NOTES.set(Notes { work, disk, ..NOTES.get() });
 }
 
 /// Runs `poll`, and returns its result with the notes that it made.

@@ -120,6 +120,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns true if a read must be repeated on a thread that may wait for the disk.
+    pub fn is_cache_miss(&self) -> bool {
+        matches!(self, Error::Engine(engine::Error::NotInMemory))
+    }
+
     /// Returns the error class, which tells the caller how to react.
     pub fn class(&self) -> ErrorClass {
         match self {

@@ -48,8 +48,8 @@ struct Shared {
 }
 
 /// A request's search for fences. It must start before the request takes its snapshot.
-pub(crate) struct FenceSearch<'a> {
-    index: &'a FenceIndex,
+#[derive(Clone, Copy)]
+pub(crate) struct FenceSearch {
     removals: u64,
 }
 
@@ -107,8 +107,8 @@ impl FenceIndex {
         unindexed.iter().filter(|known| known.overlaps(range)).cloned().collect()
     }
 
-    pub(crate) fn search(&self) -> FenceSearch<'_> {
-        FenceSearch { index: self, removals: self.0.removals.load(SeqCst) }
+    pub(crate) fn search(&self) -> FenceSearch {
+        FenceSearch { removals: self.0.removals.load(SeqCst) }
     }
 
     /// Scans the locks in `range` for the keys of fences.
@@ -168,16 +168,21 @@ impl FenceIndex {
     }
 }
 
-impl FenceSearch<'_> {
+impl FenceSearch {
     /// Returns the fences that `snapshot` has in `region`, in key order.
-    pub(crate) fn find(&self, snapshot: &dyn Snapshot, region: &Region) -> Result<Vec<Fence>> {
-        let is_indexed = self.index.unindexed_in(&region.range).is_empty();
-        let mut keys = self.index.keys_in(&region.range);
-        if !is_indexed || self.index.0.removals.load(SeqCst) != self.removals {
+    pub(crate) fn find(
+        self,
+        index: &FenceIndex,
+        snapshot: &dyn Snapshot,
+        region: &Region,
+    ) -> Result<Vec<Fence>> {
+        let is_indexed = index.unindexed_in(&region.range).is_empty();
+        let mut keys = index.keys_in(&region.range);
+        if !is_indexed || index.0.removals.load(SeqCst) != self.removals {
             // The snapshot may hold a fence that is not in the index.
-            keys = self.index.scan(snapshot, &region.range)?;
+            keys = index.scan(snapshot, &region.range)?;
         }
-        keys.iter().filter_map(|key| self.index.read(snapshot, key).transpose()).collect()
+        keys.iter().filter_map(|key| index.read(snapshot, key).transpose()).collect()
     }
 }
 
@@ -256,8 +261,10 @@ impl FenceTracker {
 
     /// Removes the keys of lifted fences. All applied changes must be in the engine.
     pub(crate) fn prune(&mut self, engine: &dyn Engine) -> Result<()> {
-        for key in self.doubtful.drain(..) {
-            match self.index.read(&*engine.snapshot()?, &key) {
+        for key in std::mem::take(&mut self.doubtful) {
+            match runtime::blocking::in_memory(|| self.index.read(&*engine.snapshot()?, &key)) {
+                // A request caches the key when it looks for the fence.
+                Err(engine::Error::NotInMemory) => self.doubtful.push(key),
                 Ok(None) => self.index.remove(&key),
                 Err(error) if !error.is_corrupt_data() => return Err(error),
                 // An unreadable key may still hold a fence.

@@ -85,7 +85,7 @@ impl LockPolicy {
         command: &mut dyn DynCommand,
         properties: &Properties,
         snapshot: &dyn Snapshot,
-        table: Arc<LockTable>,
+        table: &Arc<LockTable>,
         concurrency: &Concurrency,
     ) -> (txn::Result<Vec<Modify>>, TableUse) {
         let is_lock = properties.grants_exclusive_locks;
@@ -93,13 +93,13 @@ impl LockPolicy {
             return (command.run(snapshot, concurrency), TableUse::None);
         }
 
-        let overlay = LockOverlay::new(snapshot, LockSource::Latched(&table));
+        let overlay = LockOverlay::new(snapshot, LockSource::Latched(table));
         let result = command.run(&overlay, concurrency);
         let would_shadow = overlay.has_read_stored_lock();
         if is_lock && !would_shadow {
-            (result, TableUse::Insert(table))
+            (result, TableUse::Insert(Arc::clone(table)))
         } else {
-            (result, TableUse::Replace(table))
+            (result, TableUse::Replace(Arc::clone(table)))
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use engine::{Engine, Error};
+use engine::{Engine, Error, Snapshot};
 use raftstore::{StateMachine, apply::Changes};
 use txn::EmptyRanges;
 use types::{
@@ -40,6 +40,25 @@ impl StateMachine for CommandMachine {
     /// A range deletion reads the start of the range, and removes its keys from memory one by one.
     fn is_slow(command: &[u8]) -> bool {
         entry::is_range_deletion(command)
+    }
+
+    fn touch(command: &Bytes, snapshot: &dyn Snapshot) -> Result<(), Error> {
+        match entry::decode(command) {
+            Ok(Command::CompareAndSwap(swap)) => snapshot.get(swap.cf.into(), &swap.key).map(drop),
+            Ok(Command::RemoveExpired { keys, .. }) => {
+                // Continue after a miss, so that one round of a prefetch covers all keys.
+                let reads: Vec<_> = keys
+                    .iter()
+                    .map(|(cf, key)| snapshot.get((*cf).into(), key).map(drop))
+                    .collect();
+                reads.into_iter().collect()
+            }
+            Ok(Command::Change(Modify::DeleteRange { cf, range })) => {
+                engine::touch_range(snapshot, cf.into(), &range)
+            }
+            // Applying an undecodable command reports it.
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     fn before_install(&mut self, safe_point: TimeStamp) {

@@ -147,7 +147,8 @@ impl Reader<'_> {
         }
 
         let mut found = Vec::new();
-        for (key, stored_key) in keys.iter().zip(&stored_keys) {
+        let stored_keys = engine::prefetching(&stored_keys, |key| self.get_stored(cf, key));
+        for (key, stored_key) in keys.iter().zip(stored_keys) {
             if let Some(value) = self.get_unexpired(cf, stored_key)? {
                 self.add(KvPair { key: key.clone(), value }, &mut found)?;
             }
@@ -226,7 +227,11 @@ impl Reader<'_> {
             reverse: scan.reverse,
         };
         let mut found = Vec::new();
-        for range in &ranges {
+        let first_pair = ScanOptions { limit: options.limit.min(1), ..options };
+        let seek = |range: &KeyRange| {
+            self.for_each_pair(&range.intersect(&region.range), first_pair, |_| Ok(Break(())))
+        };
+        for range in engine::prefetching(&ranges, seek) {
             self.scan_region(&region, range, options, &mut found)?;
         }
 

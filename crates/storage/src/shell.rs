@@ -2,6 +2,7 @@
 
 mod consistency;
 mod data_version;
+mod disk_reads;
 #[cfg(feature = "manual-driver")]
 mod driven;
 mod executor;
@@ -29,6 +30,7 @@ mod view;
 mod wait_list;
 
 pub use data_version::{DataVersion, DataVersionReader};
+pub use disk_reads::{DiskJob, DiskThreads};
 #[cfg(feature = "manual-driver")]
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};

@@ -4,6 +4,8 @@
 //! instead of once per command. The typed response stays in the caller's [`Invocation`], which
 //! avoids an allocation.
 
+use std::{any::Any, borrow::Cow};
+
 use engine::Snapshot;
 use raftstore::traffic::Query;
 use txn::{
@@ -13,7 +15,7 @@ use txn::{
 use types::{Bytes, Modify, TimeStamp, safe_points::SafePoints};
 
 /// A transactional command that a [`Storage`](crate::Storage) can execute.
-pub trait TxnWrite: Command<Response: Send + Sync> + Sync {
+pub trait TxnWrite: Command<Response: Send + Sync> + Clone + Send + Sync + 'static {
     /// What the command is for.
     const PURPOSE: Purpose;
 
@@ -63,6 +65,18 @@ pub(crate) trait DynCommand: Send + Sync {
 
     /// Returns the encoded keys of the in-memory locks that the latest run inserted.
     fn memory_lock_keys(&self) -> &[Bytes];
+
+    /// Reads the records of all keys from disk in parallel.
+    fn prefetch(&self, snapshot: &dyn Snapshot);
+
+    /// Returns a copy that can move to another thread.
+    fn detach(&self) -> Box<dyn DynCommand>;
+
+    /// Returns the `Option` that holds the response.
+    fn response_mut(&mut self) -> &mut dyn Any;
+
+    /// Takes over the response of a copy from [`detach`](DynCommand::detach).
+    fn adopt(&mut self, copy: &mut dyn DynCommand);
 }
 
 /// The values of the [`TxnWrite`] and [`Command`] items with the same names.
@@ -81,13 +95,13 @@ pub(crate) struct Properties {
 
 /// A command and the response of its latest run.
 pub(crate) struct Invocation<'a, C: TxnWrite> {
-    command: &'a C,
+    command: Cow<'a, C>,
     response: Option<C::Response>,
 }
 
 impl<'a, C: TxnWrite> Invocation<'a, C> {
     pub(crate) fn new(command: &'a C) -> Invocation<'a, C> {
-        Invocation { command, response: None }
+        Invocation { command: Cow::Borrowed(command), response: None }
     }
 
     /// Returns the response. The latest run must have succeeded.
@@ -133,6 +147,23 @@ impl<C: TxnWrite> DynCommand for Invocation<'_, C> {
 
     fn memory_lock_keys(&self) -> &[Bytes] {
         self.response.as_ref().map(C::memory_lock_keys).unwrap_or_default()
+    }
+
+    fn prefetch(&self, snapshot: &dyn Snapshot) {
+        engine::prefetch(&self.keys(), |key| self.command.touch(snapshot, key));
+    }
+
+    fn detach(&self) -> Box<dyn DynCommand> {
+        Box::new(Invocation::<C> { command: Cow::Owned(C::clone(&self.command)), response: None })
+    }
+
+    fn response_mut(&mut self) -> &mut dyn Any {
+        &mut self.response
+    }
+
+    fn adopt(&mut self, copy: &mut dyn DynCommand) {
+        let response = copy.response_mut().downcast_mut::<Option<C::Response>>();
+        self.response = response.expect("a copy should have the same type").take();
     }
 }
 

@@ -96,6 +96,7 @@ impl<T> Controller<T> {
                 Lane::Write => (window::INITIAL, limits.write_queue_bytes / COST_BYTES),
                 Lane::Read => (limits.read_threads, limits.read_queue_len),
                 Lane::LongRead => (1, limits.read_queue_len),
+                Lane::Disk => (window::INITIAL_DISK, limits.read_queue_len),
             };
             let window = Window::new(lane, window);
             LaneControl { state: State::Idle, window, queue: Queue::new(capacity), rejected: 0 }
@@ -185,6 +186,10 @@ impl<T> Controller<T> {
             let cost = (time.as_micros() / COST_TIME.as_micros()) as u64;
             self.report.on_demand(now, &work.client, cost);
             self.lanes[lane as usize].queue.charge(work, cost);
+            if lane == Lane::Disk {
+                // A batch of cold keys is one request, but its client is not a light one.
+                self.neighbours.count(&Work { cost, kind: Kind::Patient, ..*work });
+            }
         }
     }
 
@@ -218,12 +223,15 @@ impl<T> Controller<T> {
         Ok(())
     }
 
-    /// Advances the states, and adapts the window of writes to the store's load.
+    /// Advances the states, and adapts the windows to the store's load.
     pub fn tick(&mut self, now: Duration, mut load: Load) {
         self.neighbours.tick(now);
         load.has_light_clients |= self.has_light_clients(now);
         let writes = &mut self.lanes[Lane::Write as usize];
         writes.window.adapt(now, load, writes.state);
+        if let Some(depth) = load.disk_depth {
+            self.lanes[Lane::Disk as usize].window.resize(depth);
+        }
 
         for lane in Lane::ALL {
             let LaneControl { state, queue, .. } = &mut self.lanes[lane as usize];

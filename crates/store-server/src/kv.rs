@@ -41,6 +41,7 @@ use rpc::{
     auth::{Limits, Redact},
     convert::{context, key_range, pair_to_proto},
 };
+use runtime::blocking;
 use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
 use types::{
     ApiMode, Bytes, ClusterLevel, Code, FeatureLevel, KeyMode, KeyRange, Region, RegionError,
@@ -227,7 +228,7 @@ impl KvService {
     ///
     /// Returns `None` if the request has to wait, and the caller must then use
     /// [`raw_get`](Self::raw_get). A request waits if it needs a ReadIndex, if its region epoch is
-    /// stale, or if its value does not fit in the memory quota.
+    /// stale, or if its value is not in memory or does not fit in the memory quota.
     pub(crate) fn try_raw_get(
         &self,
         view: &View,
@@ -236,13 +237,15 @@ impl KvService {
         // The ordinary handler reports the error.
         self.check_key_mode(request.context.as_ref()).ok()?;
 
-        match view.raw_get(&context(request.context.as_ref()), &request.cf, &request.key) {
+        let context = context(request.context.as_ref());
+        match blocking::in_memory(|| view.raw_get(&context, &request.cf, &request.key)) {
             Ok(Some(value)) => {
                 let value = self.charge_memory(value)?;
                 Some(RawGetResponse { value, ..RawGetResponse::default() })
             }
             Ok(None) => Some(RawGetResponse { not_found: true, ..RawGetResponse::default() }),
             Err(Error::LeaseExpired | Error::Region(RegionError::EpochNotMatch { .. })) => None,
+            Err(error) if error.is_cache_miss() => None,
             Err(error) => Some(RawGetResponse::failed(&error)),
         }
     }
@@ -264,15 +267,17 @@ impl KvService {
         let context = context(request.context.as_ref());
         let result =
             self.point_read(&context, |view| view.raw_get(&context, &request.cf, &request.key));
-        let Some(value) = result.await? else { return Ok(None) };
-
-        if let Some(value) = self.charge_memory(value) {
+        let value = match result.await {
+            Ok(None) => return Ok(None),
+            Err(error) if error.is_cache_miss() => None,
+            result => result?.and_then(|value| self.charge_memory(value)),
+        };
+        if let Some(value) = value {
             offload_if_large(value.len()).await;
             return Ok(Some(value));
         }
 
-        // The value does not fit in the memory quota right now. Wait for memory and read
-        // the value again.
+        // Read the value again, and wait for the disk or the memory quota.
         let timeout = self.timeout_for(request.context.as_ref());
         let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
         let (value, reservation) = self.read(&context, timeout, GET_STEPS, get).await?;
@@ -417,9 +422,9 @@ impl KvService {
         request: RawGetKeyTtlRequest,
     ) -> RawGetKeyTtlResponse {
         let context = context(request.context.as_ref());
-        let ttl =
-            self.point_read(&context, |view| view.raw_key_ttl(&context, &request.cf, &request.key));
-        match ttl.await {
+        let timeout = self.timeout_for(request.context.as_ref());
+        let get = move |view: &View| view.raw_key_ttl(&context, &request.cf, &request.key);
+        match self.read(&context, timeout, GET_STEPS, get).await.map(|(ttl, _)| ttl) {
             Ok(Some(ttl)) => RawGetKeyTtlResponse { ttl, ..RawGetKeyTtlResponse::default() },
             Ok(None) => RawGetKeyTtlResponse { not_found: true, ..RawGetKeyTtlResponse::default() },
             Err(error) => RawGetKeyTtlResponse::failed(&error),
@@ -547,13 +552,14 @@ impl KvService {
         self.reads.memory().try_charge(value)
     }
 
-    /// Runs a point read on a new view. If the leader lease has expired, retries the read after a
-    /// ReadIndex.
+    /// Runs a point read on a new view, in memory. If the leader lease has expired, retries the
+    /// read after a ReadIndex.
     async fn point_read<T>(
         &self,
         context: &RequestContext,
         read_fn: impl Fn(&View) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        let read_fn = |view: &View| blocking::in_memory(|| read_fn(view));
         let attempt = async {
             match read_fn(&self.view()?) {
                 Err(Error::LeaseExpired) => read_fn(&self.storage.view_by_index(context).await?),

@@ -18,6 +18,7 @@ mod region_log;
 mod replicas;
 mod services;
 mod settings;
+mod slow_reads;
 #[cfg(feature = "manual-driver")]
 pub(crate) mod stepped;
 pub(crate) mod stop_check;
@@ -182,6 +183,7 @@ impl StoreNode {
             dir: data.dir.as_ref().map(|dir| dir.path().to_owned()),
             disk: data.disk.clone(),
             health,
+            reads: settings::read_pool(config, process, admission.clone())?,
             admission,
             unreported: Unreported::default(),
             wake_gc: Arc::default(),
@@ -233,8 +235,7 @@ impl StoreNode {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
 
-        let reads =
-            context.serve(&ports, &storage, &level, &transport, transport_service, tasks)?;
+        context.serve(&ports, &storage, &level, &transport, transport_service, tasks);
         context.spawn_workers(&storage, level, tasks);
 
         // Startup has succeeded, so disarm the guard.
@@ -244,7 +245,7 @@ impl StoreNode {
             address: context.meta.address,
             status_addr: ports.status_addr,
             storage,
-            reads,
+            reads: context.reads,
             transport,
             leader_transfer,
             data_dir,
@@ -380,6 +381,7 @@ struct Context<'a> {
     disk: Option<Arc<Disk>>,
     health: Health,
     admission: Admission,
+    reads: Reads,
     unreported: Unreported,
     /// Makes the MVCC GC worker poll the safe point now.
     wake_gc: Arc<Notify>,
@@ -435,6 +437,7 @@ impl Context<'_> {
             key_mode_pinner: Some(Arc::new(self.scheduler.clone())),
             timestamps: Some(Arc::new(self.scheduler.clone())),
             locks: settings::lock_policy(self.config),
+            disk_threads: Some(Arc::new(self.reads.clone())),
         };
 
         let clock = self.process.clock.clone();
@@ -484,7 +487,7 @@ impl Context<'_> {
         }
     }
 
-    /// Starts the read pool, and opens the gates of the enabled ports to requests.
+    /// Opens the gates of the enabled ports to requests.
     fn serve(
         &self,
         ports: &Ports,
@@ -493,17 +496,17 @@ impl Context<'_> {
         transport: &Arc<StoreTransport>,
         transport_service: StoreTransportServer<Receiver>,
         tasks: &mut JoinSet<()>,
-    ) -> Result<Reads, StartError> {
-        let reads = settings::read_pool(self.config, self.process, self.admission.clone())?;
+    ) {
         if ports.addr.is_none() && ports.status_addr.is_none() {
-            return Ok(reads);
+            return;
         }
 
         let latency = RpcLatency::new(self.process.clock.clone(), self.meta.id);
         latency.set_slow_threshold(self.config.log.slow_threshold);
-        let status = services::status(self, storage, &reads, latency.clone(), transport, tasks);
+        let status =
+            services::status(self, storage, &self.reads, latency.clone(), transport, tasks);
         if ports.addr.is_some() {
-            let kv = services::kv(self, storage, &reads, latency, level);
+            let kv = services::kv(self, storage, &self.reads, latency, level);
             tasks.spawn(boxed(lock_cleanup::run(
                 kv.clone(),
                 self.live.clone(),
@@ -512,7 +515,6 @@ impl Context<'_> {
             ports.gate.open(services::grpc(self, kv, level, transport_service, status.clone()));
         }
         ports.status_gate.open(status);
-        Ok(reads)
     }
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {

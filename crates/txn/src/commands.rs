@@ -1,7 +1,7 @@
 //! The Percolator commands. Each submodule defines one command's arguments and evaluates the
 //! command against a snapshot.
 //!
-//! A command never blocks or writes. The executor acquires the latches of the command's keys, takes
+//! A command never writes. The executor acquires the latches of the command's keys, takes
 //! a snapshot, and runs the command. The command returns the changes to propose, and the response
 //! to send once the changes are applied. The executor holds the latches until the changes are
 //! applied, so that the next command on the same keys sees them.
@@ -27,7 +27,7 @@ mod resolve_locks;
 
 use std::collections::BTreeSet;
 
-use engine::{Snapshot, VERSION_BYTES};
+use engine::{ColumnFamily, Snapshot, VERSION_BYTES};
 use types::{Bytes, Modify, TimeStamp, key};
 
 pub use self::{
@@ -141,6 +141,16 @@ pub trait Command {
     /// [`Concurrency`].
     fn memory_lock_keys(_response: &Self::Response) -> &[Bytes] {
         &[]
+    }
+
+    /// Reads the records that the command probably needs for the user key `key`, for
+    /// [`engine::prefetch`].
+    fn touch(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<()> {
+        let key = Key::new(key.clone());
+        if snapshot.get(ColumnFamily::Lock, key.encoded())?.is_none() {
+            snapshot.newest(key.encoded())?;
+        }
+        Ok(())
     }
 
     /// Runs the command on a snapshot that was taken while holding the latches of

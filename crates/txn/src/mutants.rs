@@ -23,6 +23,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a secondary that was reported missing is prewritten later",
     ),
     (
+        "txn_moved_read_drops_latches",
+        "a command reads from disk while another one changes its keys",
+    ),
+    (
         "txn_prewrite_ignores_lost_lock",
         "a transaction loses its pessimistic lock and then overwrites another transaction's write",
     ),

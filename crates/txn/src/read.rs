@@ -185,7 +185,7 @@ impl<'a> Read<'a> {
     pub fn batch_get(&self, snapshot: &dyn Snapshot, keys: &[Bytes]) -> Result<Vec<FoundKey>> {
         let mut reader = Reader::new(snapshot);
         let mut found = Vec::new();
-        for key in keys {
+        for key in engine::prefetching(keys, |key| self.find(snapshot, key)) {
             let (bytes, result) = match self.find_with(&mut reader, &Key::new(key.clone())) {
                 Ok(None) => continue,
                 Ok(Some(version)) => (version.1.len(), Ok(version)),

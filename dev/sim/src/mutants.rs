@@ -36,6 +36,7 @@ const RECORDED_SEEDS: &[(&str, u64)] = &[
     ("serializable_trusts_late_locks", 94),
     ("targets_ignore_constraints", 8),
     ("txn_lock_needs_no_lease", 8),
+    ("txn_moved_read_drops_latches", 4),
     ("txn_scan_skips_rewritten_keys", 4),
     ("watchers_see_uncommitted_events", 9),
     ("watchers_skip_compacted_events", 2),

@@ -319,7 +319,20 @@ fn event_loop<P: Scenario>(scenario: &mut P, settings: Settings) -> Verdict {
 fn buggify(seed: Seed) -> Buggify {
     let mut rng = seed.stream("buggify");
     let probability = if rng.chance(0.5) { log_uniform(&mut rng, 0.001, 0.1) } else { 0.0 };
+
+    // In a third of the runs, much of the data is not in memory.
+    let mut cache_rng = seed.stream("cache");
+    let miss_rate =
+        if cache_rng.chance(0.33) { log_uniform(&mut cache_rng, 0.02, 0.5) } else { 0.0 };
+
     Box::new(move |name| {
+        if name.ends_with("cache miss") {
+            return cache_rng.chance(miss_rate);
+        }
+        if name.starts_with("a moved read") {
+            return cache_rng.chance(0.75);
+        }
+
         let is_enabled = mix(fingerprint(name.as_bytes()) ^ mix(seed.0)).is_multiple_of(4);
         is_enabled && rng.chance(probability)
     })

@@ -44,6 +44,8 @@ pub(crate) struct Scan<'r> {
     allows_point_get: bool,
     /// The ranges that the scan has not started, in key order.
     ranges: &'r [KeyRange],
+    /// The number of those ranges that the source has prefetched.
+    prefetched: usize,
     /// The range that the source is in the middle of.
     current: Option<&'r KeyRange>,
     /// The key of the last row, if the last batch ended with a row of the current range. Otherwise
@@ -68,6 +70,7 @@ impl<'r> Scan<'r> {
             direction,
             allows_point_get,
             ranges,
+            prefetched: 0,
             current: None,
             last_key: Vec::new(),
             range_counts: None,
@@ -219,6 +222,11 @@ impl<'r> Scan<'r> {
         source: &mut dyn Source,
         cx: &mut Context<'_>,
     ) -> Result<bool> {
+        if self.prefetched == 0 && self.ranges.len() > 1 {
+            self.prefetch(source);
+        }
+        self.prefetched = self.prefetched.saturating_sub(1);
+
         let next = match self.direction {
             Direction::Forward => self.ranges.split_first(),
             Direction::Reverse => self.ranges.split_last(),
@@ -233,7 +241,7 @@ impl<'r> Scan<'r> {
             return Ok(true);
         }
 
-        if !self.allows_point_get || !is_point_range(&self.schema, range) {
+        if !self.is_point(range) {
             source.seek(range, self.direction, !self.needs.values)?;
             self.current = Some(range);
         } else if let Some(value) = source.get(&range.start)? {
@@ -244,6 +252,23 @@ impl<'r> Scan<'r> {
             }
         }
         Ok(true)
+    }
+
+    fn is_point(&self, range: &KeyRange) -> bool {
+        self.allows_point_get && is_point_range(&self.schema, range)
+    }
+
+    /// Lets the source read the next ranges from disk together. An index lookup has one per row.
+    fn prefetch(&mut self, source: &dyn Source) {
+        let limit = usize::try_from(self.needs.limit).unwrap_or(usize::MAX);
+        self.prefetched = source.prefetch_len().min(self.ranges.len()).min(limit);
+        let next = match self.direction {
+            Direction::Forward => &self.ranges[..self.prefetched],
+            Direction::Reverse => &self.ranges[self.ranges.len() - self.prefetched..],
+        };
+        if next.len() > 1 {
+            source.prefetch(next, self.direction, &|range| self.is_point(range));
+        }
     }
 
     #[cold]

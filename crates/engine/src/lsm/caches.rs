@@ -6,12 +6,12 @@ use std::{io, path::Path, sync::Arc};
 use arc_swap::ArcSwap;
 use encryption::Keyring;
 use quick_cache::{OptionsBuilder, Weighter, sync::DefaultLifecycle};
-use runtime::{File, Fs};
+use runtime::{Clock, File, Fs};
 use rustc_hash::FxBuildHasher;
 use types::{Bytes, sync::Mutex};
 
 use super::{damage::Damage, legacy, summary::Summary};
-use crate::{CacheStatistics, Options, Result};
+use crate::{CacheStatistics, Options, Pacer, Result};
 
 /// The memory that a cached item needs besides its contents.
 const ITEM_OVERHEAD_BYTES: u64 = 160;
@@ -45,6 +45,9 @@ pub(super) struct Caches {
     pub(super) legacy: ArcSwap<legacy::Readers>,
     pub(super) damage: Damage,
     pub(super) keyring: Keyring,
+    pub(super) pacer: Arc<Pacer>,
+    /// See [`Options::nowait_reads`].
+    pub(super) nowait_reads: bool,
     total: Budget,
     loans: Mutex<Loans>,
 }
@@ -74,7 +77,7 @@ impl Budget {
 }
 
 impl Caches {
-    pub(super) fn new(fs: Arc<dyn Fs>, options: &Options) -> Caches {
+    pub(super) fn new(fs: Arc<dyn Fs>, clock: Arc<dyn Clock>, options: &Options) -> Caches {
         let summary_bytes = options.index_bytes / 4;
         let total = Budget {
             block_bytes: options.cache_bytes,
@@ -89,6 +92,8 @@ impl Caches {
             legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
             damage: Damage::default(),
             keyring: options.keyring.clone(),
+            pacer: Arc::new(Pacer::new(clock)),
+            nowait_reads: options.nowait_reads,
             total,
             loans: Mutex::new(Loans { row_bytes: 0, index_bytes: total.index_bytes }),
         }
@@ -249,7 +254,15 @@ pub(super) struct Descriptors {
 impl Descriptors {
     /// Returns the file of SST `id`, opening it if necessary.
     pub(super) fn get(&self, id: u64, path: &Path) -> io::Result<Arc<dyn File>> {
-        self.open.get_or_read((id, 0), || self.with_spare(|fs| fs.open_existing(path)))
+        self.open.get_or_read((id, 0), || {
+            // The kernel's readahead would bypass the pacer, and only works in one direction.
+            self.with_spare(|fs| fs.open_existing(path)).inspect(|file| file.disable_readahead())
+        })
+    }
+
+    /// Returns the file of SST `id` if it is open.
+    pub(super) fn get_if_open(&self, id: u64) -> Option<Arc<dyn File>> {
+        self.open.0.get(&(id, 0))
     }
 
     pub(super) fn close(&self, id: u64) {

@@ -91,7 +91,7 @@ impl Core {
             });
         };
 
-        let caches = Arc::new(Caches::new(env.fs.clone(), options));
+        let caches = Arc::new(Caches::new(env.fs.clone(), env.clock.clone(), options));
         let mut file = ManifestFile::new(caches.clone(), dir, options);
         let is_from_fjall = fjall::exists(&*env.fs, dir)?;
         let (manifest, format, fjall) = match file.read()? {

@@ -427,6 +427,7 @@ impl Core {
                 return Ok(());
             }
 
+            self.files.caches.pacer.hurry();
             if self.compactor.has_threads {
                 self.compactor.wait(state, POLL_INTERVAL, |state| state.events == events);
                 continue;

@@ -32,9 +32,8 @@ use super::{
     sst::HASH_RATIO,
     summary::{Sampler, Summary},
     table::{Entry, Properties, ScanOptions, TableRecord, read_error},
-    writer::WRITEBACK_BYTES,
 };
-use crate::{ColumnFamily, Direction, Error, Result};
+use crate::{ColumnFamily, Direction, Error, Result, pacer::CHUNK_BYTES_MAX};
 
 /// The directory of the summary files, relative to the engine's directory.
 pub(super) const SUMMARIES_DIR: &str = "summaries";
@@ -119,7 +118,7 @@ impl LegacySst {
     /// Returns a cursor that starts at one end of `range`. The cursor does not stop at the other
     /// end, because a bound would cost a second index lookup.
     pub(super) fn entries(&self, range: &KeyRange, options: ScanOptions) -> Result<Entries> {
-        let reader = if options.use_cache {
+        let reader = if options.uses_cache() {
             self.reader()?
         } else {
             self.open(&self.caches.legacy.load().bypass, None, true)?
@@ -293,7 +292,7 @@ impl Builder {
         entry.key.user_key = entry.key.user_key[..].into();
         self.writer.write(entry)?;
 
-        if self.dirty_bytes >= WRITEBACK_BYTES {
+        if self.dirty_bytes >= CHUNK_BYTES_MAX {
             self.dirty_bytes = 0;
             start_writeback(&self.file)?;
         }

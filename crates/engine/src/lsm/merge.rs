@@ -9,7 +9,10 @@ use super::{
     run::{Run, Slice},
     table::{Entries, Entry, ScanOptions},
 };
-use crate::{Direction, Result, Visitor};
+use crate::{
+    Direction, Error, Result, Visitor,
+    prefetch::{self, is_probing},
+};
 
 /// A cursor that moves in one direction over a key range of several runs.
 pub(super) struct Merge {
@@ -23,6 +26,16 @@ pub(super) struct Merge {
 impl Merge {
     /// Creates a cursor at the first entry of `range` in the direction of the scan.
     pub(super) fn new(runs: &[Run], range: &KeyRange, options: ScanOptions) -> Result<Merge> {
+        if runs.len() > 1 && options.uses_cache() && prefetch::should_prefetch() {
+            // Seek in all runs at once.
+            let mut merge = None;
+            prefetch::prefetch(&[runs], |runs| merge = Merge::new(runs, range, options).ok());
+            if let Some(merge) = merge {
+                return Ok(merge);
+            }
+        }
+
+        let mut is_complete = true;
         let mut merge =
             Merge { direction: options.direction, heads: Vec::with_capacity(runs.len()) };
         for run in runs {
@@ -40,12 +53,17 @@ impl Merge {
                 open: None,
                 peeked: None,
             });
-            if let Some(entry) = cursor.next()? {
-                merge.heads.insert(0, (entry, cursor));
-                merge.sort_first();
+            match cursor.next() {
+                Ok(Some(entry)) => {
+                    merge.heads.insert(0, (entry, cursor));
+                    merge.sort_first();
+                }
+                Ok(None) => {}
+                Err(Error::NotInMemory) if is_probing() => is_complete = false,
+                Err(error) => return Err(error),
             }
         }
-        Ok(merge)
+        if is_complete { Ok(merge) } else { Err(Error::NotInMemory) }
     }
 
     pub(super) fn direction(&self) -> Direction {

@@ -156,6 +156,18 @@ impl Runs {
         Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value.into()))
     }
 
+    /// Like [`get`](Runs::get), for a key that is expected to exist. It skips the filters of the
+    /// bottom run, which would only cost memory and disk reads.
+    pub(super) fn get_existing(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let mut entry = newest_entry(self.upper(), key)?;
+        if entry.is_none()
+            && let Some(slice) = self.bottom().find(key)
+        {
+            entry = slice.table.get_unfiltered(key)?;
+        }
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value.into()))
+    }
+
     /// Adds a new newest run, unless `slices` is empty.
     pub(super) fn push(&mut self, slices: Vec<Slice>) {
         if !slices.is_empty() {

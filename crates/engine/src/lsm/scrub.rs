@@ -13,7 +13,7 @@ use types::{
 };
 
 use super::{Core, damage::TableKey, metadata, run::Slice, table::ScanOptions};
-use crate::{ColumnFamily, Error, Result, Scrubbed, or_if_corrupt};
+use crate::{ColumnFamily, Error, Result, Scrubbed, or_if_corrupt, pacer::Class};
 
 const FILE: &str = "SCRUB";
 const RECORD_VERSION: u8 = 1;
@@ -92,7 +92,8 @@ impl Core {
         let density = table.file_bytes() as f64 / table.record.bytes.max(1) as f64;
         let mut bytes = 0.0;
         let mut scan = || {
-            let mut entries = table.entries(range, ScanOptions::UNCACHED)?;
+            let options = ScanOptions { class: Class::Scrub, ..ScanOptions::UNCACHED };
+            let mut entries = table.entries(range, options)?;
             while let Some(entry) = entries.next()?
                 && range.contains(&entry.key.user_key)
             {

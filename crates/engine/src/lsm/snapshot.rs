@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor,
-    is_before,
+    is_before, pacer::Class,
 };
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
@@ -27,8 +27,7 @@ pub(super) struct LsmSnapshot {
     sequence: u64,
     /// Iterators skip the entries with a lower sequence number.
     since: u64,
-    /// Whether iterators read through the block cache.
-    use_cache: bool,
+    class: Class,
 }
 
 impl LsmSnapshot {
@@ -37,7 +36,7 @@ impl LsmSnapshot {
         // version, so that no commit can fall between the two.
         let tracks_changes = core.files.format() >= Format::Compressed;
         let sequence = if tracks_changes { core.files.uncommitted_sequence() } else { 0 };
-        LsmSnapshot { version: core.version(), core, sequence, since: 0, use_cache: true }
+        LsmSnapshot { version: core.version(), core, sequence, since: 0, class: Class::Request }
     }
 
     fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
@@ -55,6 +54,10 @@ impl Snapshot for LsmSnapshot {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         self.core.checked(|| self.version[ColumnFamily::Write as usize].newest(key))
+    }
+
+    fn get_existing(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.core.checked(|| self.version[cf as usize].get_existing(key))
     }
 
     fn sequence(&self) -> u64 {
@@ -82,7 +85,7 @@ impl Snapshot for LsmSnapshot {
     }
 
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        LsmSnapshot { use_cache: false, ..self.clone() }.iter(cf, range)
+        LsmSnapshot { class: Class::Background, ..self.clone() }.iter(cf, range)
     }
 }
 
@@ -108,8 +111,8 @@ impl LsmIter {
     /// Moves to the first live pair in `direction` that is in both `range` and the iterator's range.
     fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
         self.merge = None;
-        let LsmSnapshot { version, core, since, use_cache, .. } = &self.snapshot;
-        let options = ScanOptions { direction, use_cache: *use_cache, since: *since };
+        let LsmSnapshot { version, core, since, class, .. } = &self.snapshot;
+        let options = ScanOptions { direction, class: *class, since: *since };
         let runs = version[self.cf as usize].all();
         let range = self.range.intersect(range);
         self.merge = Some(core.checked(|| Merge::new(runs, &range, options))?);

@@ -16,8 +16,10 @@
 mod block;
 mod builder;
 mod entries;
+mod file;
 #[cfg(fuzzing)]
 pub(super) mod fuzz;
+mod readahead;
 mod sorted;
 
 use std::{
@@ -28,21 +30,20 @@ use std::{
 use lsm_tree::table::filter::standard_bloom::{Builder as Bloom, StandardBloomFilterReader};
 use types::{Bytes, KeyRange, key::successor};
 
+pub(crate) use self::file::Miss;
 pub(super) use self::{
     block::{Codec, Identity},
     builder::Builder,
     entries::Entries,
+    file::PacedFile,
 };
 use self::{
     block::{Fault, HANDLE_BYTES, Handle, TRAILER_BYTES},
+    file::BlockKind,
     sorted::SortedBlock,
 };
-use super::{
-    caches::Caches,
-    summary::Summary,
-    table::{Entry, read_error},
-};
-use crate::{ColumnFamily, Error, Result, VERSION_BYTES};
+use super::{caches::Caches, summary::Summary, table::Entry};
+use crate::{ColumnFamily, Error, Result, VERSION_BYTES, pacer::Class};
 
 /// The number of buckets per key in a data block's hash index, which speeds up point reads.
 pub(super) const HASH_RATIO: f32 = 1.33;
@@ -74,6 +75,8 @@ pub(super) struct Sst {
     file_bytes: u64,
     caches: Arc<Caches>,
     footer: OnceLock<Footer>,
+    /// The contents of the file after [`Sst::pin`], and otherwise empty.
+    pinned: Box<[u8]>,
 }
 
 #[derive(Clone, Copy)]
@@ -102,32 +105,37 @@ impl Sst {
         file_bytes: u64,
         caches: Arc<Caches>,
     ) -> Sst {
-        Sst { identity, cf, path, file_bytes, caches, footer: OnceLock::new() }
+        Sst {
+            identity,
+            cf,
+            path,
+            file_bytes,
+            caches,
+            footer: OnceLock::new(),
+            pinned: Box::default(),
+        }
     }
 
     /// Returns the entry for `key`, without consulting the Bloom filter.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+    pub(super) fn get(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Entry>> {
         let top_index = self.top_index()?;
         let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
         let [index] = self.handles(partition)?;
         let index = self.cached_index(index);
-        let index = index.map_err(|error| self.report(keys_around(key, &[&top_index]), error))?;
+        let index = index.map_err(|error| self.report_at(key, &[&top_index], error))?;
 
         let index = SortedBlock::new(index);
         let Some((_, target)) = index.targets_from(key).next() else { return Ok(None) };
         let [data] = self.handles(target)?;
-        match self
-            .caches
-            .blocks
-            .get_or_read((self.identity.id, data.offset), || self.read_block(data))
-        {
+        let read = || self.read_missing(data, BlockKind::Data);
+        match self.caches.blocks.get_or_read((self.identity.id, data.offset), read) {
             Ok(data) => Ok(SortedBlock::new(data).get(key)),
-            Err(error) => Err(self.report(keys_around(key, &[&top_index, &index]), error)),
+            Err(error) => Err(self.report_at(key, &[&top_index, &index], error)),
         }
     }
 
     /// Returns false if the Bloom filter shows that no key has the [`filter_hash`] `hash`.
-    pub(super) fn may_contain(&self, hash: u64) -> Result<bool> {
+    pub(super) fn may_contain(self: &Arc<Sst>, hash: u64) -> Result<bool> {
         let footer = self.footer()?;
         let shard = footer.shard(filter_shard(hash, footer.shards()));
         match StandardBloomFilterReader::new(&self.cached_index(shard)?) {
@@ -136,26 +144,25 @@ impl Sst {
         }
     }
 
-    pub(super) fn read_summary(&self) -> Result<Summary> {
-        let block = self.read_block(self.footer()?.summary)?;
+    pub(super) fn read_summary(self: &Arc<Sst>) -> Result<Summary> {
+        let block = self.read_block(self.footer()?.summary, Class::Compaction)?;
         Summary::decode(&block).map_err(|error| self.corrupt(format!("invalid summary: {error}")))
     }
 
-    /// Reopens the file, drops it from the page cache, and verifies the footer and the top index.
+    /// Reopens the file, and verifies the footer and the top index on disk.
     pub(super) fn verify_root(&self) -> Result<()> {
         self.caches.descriptors.close(self.identity.id);
-        let file = self.caches.descriptors.get(self.identity.id, &self.path);
-        file.map_err(|error| read_error(&self.path, error))?.evict_from(0);
-        self.read_block(self.read_footer()?.top_index).map(drop)
+        let footer = self.decode_footer(&self.read_block(self.footer_handle(), Class::Scrub)?)?;
+        self.read_block(footer.top_index, Class::Scrub).map(drop)
     }
 
     /// Verifies the Bloom filter and the summary, bypassing the caches.
-    pub(super) fn verify_hints(&self) -> Result<()> {
+    pub(super) fn verify_hints(self: &Arc<Sst>) -> Result<()> {
         let footer = self.footer()?;
         for number in 0..footer.shards() {
-            self.read_block(footer.shard(number))?;
+            self.read_block(footer.shard(number), Class::Scrub)?;
         }
-        self.read_summary().map(drop)
+        self.read_block(footer.summary, Class::Scrub).map(drop)
     }
 
     /// Closes the file, and frees its cached blocks. A scan could not evict them, because the cache
@@ -182,23 +189,26 @@ impl Sst {
         }
     }
 
-    fn top_index(&self) -> Result<SortedBlock> {
+    fn top_index(self: &Arc<Sst>) -> Result<SortedBlock> {
         self.cached_index(self.footer()?.top_index).map(SortedBlock::new)
     }
 
-    fn footer(&self) -> Result<Footer> {
+    fn footer(self: &Arc<Sst>) -> Result<Footer> {
         if let Some(footer) = self.footer.get() {
             return Ok(*footer);
         }
-        let footer = self.read_footer()?;
+        let footer =
+            self.decode_footer(&self.read_missing(self.footer_handle(), BlockKind::Footer)?)?;
         Ok(*self.footer.get_or_init(|| footer))
     }
 
-    fn read_footer(&self) -> Result<Footer> {
+    fn footer_handle(&self) -> Handle {
         let overhead = if self.identity.is_encrypted() { encryption::OVERHEAD_BYTES } else { 0 };
         let len = (FOOTER_BYTES + overhead) as u32;
-        let offset = self.file_bytes.saturating_sub(len.into());
-        let block = self.read_block(Handle { offset, len })?;
+        Handle { offset: self.file_bytes.saturating_sub(len.into()), len }
+    }
+
+    fn decode_footer(&self, block: &[u8]) -> Result<Footer> {
         let Some(handles) = block.strip_suffix(MAGIC) else {
             return Err(self.corrupt("the footer has an unknown format".to_owned()));
         };
@@ -212,23 +222,17 @@ impl Sst {
     }
 
     /// Returns an index or a filter shard from the cache, after adding it if it is missing.
-    fn cached_index(&self, handle: Handle) -> Result<Bytes> {
+    fn cached_index(self: &Arc<Sst>, handle: Handle) -> Result<Bytes> {
         self.caches.indexes.get_or_read((self.identity.id, handle.offset), || {
             self.caches.reclaim_for_indexes();
-            self.read_block(handle)
+            self.read_missing(handle, BlockKind::Index)
         })
     }
 
-    fn read_block(&self, handle: Handle) -> Result<Bytes> {
-        let mut stored = vec![0; handle.len as usize];
-        self.read_at(&mut stored, handle.offset)?;
-        self.unpack(stored, handle.offset)
-    }
-
-    fn read_at(&self, bytes: &mut [u8], offset: u64) -> Result<()> {
-        let file = self.caches.descriptors.get(self.identity.id, &self.path);
-        let read = file.and_then(|file| file.read_exact_at(bytes, offset));
-        read.map_err(|error| read_error(&self.path, error))
+    /// Reads a block that is missing from its cache.
+    fn read_missing(self: &Arc<Sst>, handle: Handle, kind: BlockKind) -> Result<Bytes> {
+        self.read_block(handle, Class::Request)
+            .inspect_err(|error| self.note_miss(handle, kind, error))
     }
 
     fn unpack(&self, stored: Vec<u8>, offset: u64) -> Result<Bytes> {
@@ -246,6 +250,14 @@ impl Sst {
         Handle::decode::<N>(bytes)
             .filter(|handles| handles.iter().all(|handle| handle.fits(self.file_bytes)))
             .ok_or_else(|| self.corrupt("invalid block handle".to_owned()))
+    }
+
+    /// Reports the block to which `indexes` lead for `key`.
+    fn report_at(&self, key: &[u8], indexes: &[&SortedBlock], error: Error) -> Error {
+        match error {
+            Error::NotInMemory => error,
+            error => self.report(keys_around(key, indexes), error),
+        }
     }
 
     fn report(&self, range: KeyRange, error: Error) -> Error {

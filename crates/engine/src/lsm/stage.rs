@@ -199,7 +199,7 @@ impl Stager for StageWriter {
         let entry = self.allowance.admit(&self.core.space, entry)?;
 
         let files = &self.core.files;
-        let output = Output { cf, sst_bytes: files.options.sst_bytes, is_bottom: true };
+        let output = Output::loaded(cf, files.options.sst_bytes);
         let writer = match &mut self.open[cf as usize] {
             Some(writer) => writer,
             closed => closed.insert(SstWriter::create(files, output, files.next_number())?),

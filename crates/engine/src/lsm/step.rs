@@ -221,7 +221,7 @@ impl Core {
             None
         });
 
-        let target = Output { cf, sst_bytes: file_bytes, is_bottom };
+        let target = Output { is_bottom, ..Output::upper(cf, file_bytes) };
         let output = write_tables(&self.files, target, &mut entries)?;
         let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
         Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })

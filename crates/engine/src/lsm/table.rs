@@ -19,7 +19,7 @@ use super::{
     sst::{self, Identity, Sst},
     summary::{Size, Summary},
 };
-use crate::{ColumnFamily, Direction, Error, Result, Visitor};
+use crate::{ColumnFamily, Direction, Error, Result, Visitor, may_wait, pacer::Class};
 
 /// A key with its sequence number, and its value or tombstone.
 pub(super) type Entry = lsm_tree::InternalValue;
@@ -64,7 +64,7 @@ pub(crate) struct Properties {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScanOptions {
     pub(super) direction: Direction,
-    pub(super) use_cache: bool,
+    pub(super) class: Class,
     /// The scan skips entries with a lower sequence number. Unless this is 0, it may also skip
     /// any tombstone.
     pub(super) since: u64,
@@ -73,10 +73,14 @@ pub(super) struct ScanOptions {
 impl ScanOptions {
     /// A forward scan that leaves the block cache alone.
     pub(super) const UNCACHED: ScanOptions =
-        ScanOptions { direction: Direction::Forward, use_cache: false, since: 0 };
+        ScanOptions { direction: Direction::Forward, class: Class::Compaction, since: 0 };
 
     pub(super) fn cached(direction: Direction) -> ScanOptions {
-        ScanOptions { direction, use_cache: true, since: 0 }
+        ScanOptions { direction, class: Class::Request, since: 0 }
+    }
+
+    pub(super) fn uses_cache(self) -> bool {
+        self.class == Class::Request
     }
 }
 
@@ -139,7 +143,11 @@ impl Table {
         let (reader, properties) = match record.properties.as_deref().cloned() {
             Some(properties) if !properties.is_legacy => {
                 let identity = Identity { id: record.id, key_id, file_id: properties.file_id };
-                let sst = Sst::new(identity, cf, path, properties.file_bytes, caches.clone());
+                let mut sst = Sst::new(identity, cf, path, properties.file_bytes, caches.clone());
+                if cf == ColumnFamily::Meta {
+                    // The Raft thread reads metadata, which takes about 100 bytes per region.
+                    sst.pin();
+                }
                 (Reader::Current(Arc::new(sst)), properties)
             }
             recorded => {
@@ -197,9 +205,18 @@ impl Table {
 
     /// Returns the newest entry for `key`.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+        if !self.may_contain(sst::filter_hash(self.cf, key))? {
+            return Ok(None);
+        }
+        self.get_unfiltered(key)
+    }
+
+    /// Like [`get`](Table::get), without consulting the Bloom filter.
+    pub(super) fn get_unfiltered(&self, key: &[u8]) -> Result<Option<Entry>> {
         let entry = match &self.reader {
-            Reader::Current(_) if !self.may_contain(sst::filter_hash(self.cf, key))? => Ok(None),
             Reader::Current(sst) => sst.get(key),
+            // `lsm-tree` cannot read from its cache alone.
+            Reader::Legacy(_) if !may_wait(self.cf) => Err(Error::NotInMemory),
             Reader::Legacy(sst) => sst.get(key),
         };
         entry.map_err(|error| self.report(error))
@@ -225,6 +242,7 @@ impl Table {
             Reader::Current(sst) => {
                 sst::Entries::new(sst.clone(), range.clone(), options).map(Cursor::Current)
             }
+            Reader::Legacy(_) if !may_wait(self.cf) => Err(Error::NotInMemory),
             Reader::Legacy(sst) => sst.entries(range, options).map(Cursor::Legacy),
         };
         Ok(Entries { cursor: cursor.map_err(|error| self.report(error))?, table: self.clone() })

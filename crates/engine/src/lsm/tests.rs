@@ -1,6 +1,7 @@
 //! Tests for flushes and compactions. Most run without compaction threads, and execute each
 //! compaction step explicitly.
 
+mod cold;
 mod corruption;
 mod encrypted;
 mod faults;

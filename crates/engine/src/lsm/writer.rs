@@ -11,15 +11,11 @@ use super::{
     files::Files,
     legacy,
     run::Slice,
-    sst::{self, Codec, Identity},
+    sst::{self, Codec, Identity, PacedFile},
     summary::{Sampler, Summary},
     table::{Entry, Properties, TableRecord},
 };
-use crate::{ColumnFamily, Compression, Error, Format, Result};
-
-/// Writeback starts each time this many bytes have been written. Without it, the whole SST would
-/// reach the disk in its final fsync, and concurrent fsyncs of the Raft log would have to wait.
-pub(super) const WRITEBACK_BYTES: u64 = 512 << 10;
+use crate::{ColumnFamily, Compression, Error, Format, Result, pacer::Class};
 
 /// A description of the SSTs to write.
 #[derive(Clone, Copy, Debug)]
@@ -29,11 +25,17 @@ pub(super) struct Output {
     pub(super) sst_bytes: u64,
     /// Whether the SSTs are meant for the bottom run, where they stay for a long time.
     pub(super) is_bottom: bool,
+    pub(super) class: Class,
 }
 
 impl Output {
     pub(super) fn upper(cf: ColumnFamily, sst_bytes: u64) -> Output {
-        Output { cf, sst_bytes, is_bottom: false }
+        Output { cf, sst_bytes, is_bottom: false, class: Class::Compaction }
+    }
+
+    /// Describes the SSTs of a snapshot or a bulk load.
+    pub(super) fn loaded(cf: ColumnFamily, sst_bytes: u64) -> Output {
+        Output { cf, sst_bytes, is_bottom: true, class: Class::Background }
     }
 
     fn codec(self, compression: Compression) -> Codec {
@@ -104,6 +106,7 @@ impl SstWriter {
         let path = files.path(output.cf, id);
         let failed = |error| Error::io("SST write", &path, error);
         let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
+        let file = PacedFile::new(file, files.caches.pacer.clone(), output.class);
         let codec = output.codec(files.options.compression);
 
         let keyring = &files.caches.keyring;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ::rust_rocksdb::{DBRawIterator, ReadOptions};
+use ::rust_rocksdb::{DBRawIterator, ReadOptions, ReadTier};
 use types::KeyRange;
 
 use super::{View, ViewInner};
@@ -42,6 +42,9 @@ impl RocksIter {
     ) -> RocksIter {
         let view = view.0.clone();
         options.set_snapshot(&view.snapshot);
+        if !crate::may_wait(cf) {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
         options.set_iterate_lower_bound(&range.start[..]);
         if !range.end.is_empty() {
             options.set_iterate_upper_bound(&range.end[..]);
@@ -63,7 +66,7 @@ impl RocksIter {
         if self.iter.valid() {
             return Ok(true);
         }
-        self.iter.status().map_err(|error| self.view.core.fail("SST read", error))?;
+        self.iter.status().map_err(|error| self.view.core.fail_read("SST read", error))?;
         Ok(false)
     }
 }

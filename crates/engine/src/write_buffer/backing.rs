@@ -138,6 +138,10 @@ impl Snapshot for BackingSnapshot {
         self.snapshot.newest(key)
     }
 
+    fn get_existing(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.snapshot.get_existing(cf, key)
+    }
+
     fn sequence(&self) -> u64 {
         self.snapshot.sequence()
     }

@@ -30,11 +30,11 @@ pub(super) struct Layer {
 
 impl Snapshot for Layer {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        match self.changes[cf].get(key) {
-            Some(change) => Ok(change.value().cloned()),
-            None if self.deleted.find(cf, key).is_some() => Ok(None),
-            None => self.base.get(cf, key),
-        }
+        self.buffered(cf, key).map_or_else(|| self.base.get(cf, key), Ok)
+    }
+
+    fn get_existing(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.buffered(cf, key).map_or_else(|| self.base.get_existing(cf, key), Ok)
     }
 
     /// Avoids an iterator over the base where possible, because only `newest` uses Bloom filters.
@@ -93,6 +93,15 @@ impl Layer {
     /// Returns a layer without changes on top of `base`.
     pub(super) fn on(base: Arc<dyn Snapshot>) -> Layer {
         Layer { changes: CfTrees::default(), deleted: DeletedRanges::default(), base }
+    }
+
+    /// Returns the value or the deletion of `key`, unless the base determines it.
+    #[inline]
+    fn buffered(&self, cf: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
+        match self.changes[cf].get(key) {
+            Some(change) => Some(change.value().cloned()),
+            None => self.deleted.find(cf, key).map(|_| None),
+        }
     }
 
     /// Applies the changes of `newer`, which must be a layer directly on top of this one.

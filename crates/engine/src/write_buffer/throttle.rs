@@ -79,7 +79,15 @@ impl Core {
             if writer.retry_at.is_some() && !writer.waits_for_space {
                 return Err(Error::DiskFull { path: self.dir.clone() });
             }
-            writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
+            if let Some(pacer) = self.engine.pacer() {
+                pacer.hurry();
+            }
+            writer = self
+                .shared
+                .condvar
+                .wait_timeout(writer, DELAY_MAX)
+                .expect("writer lock poisoned")
+                .0;
         }
 
         let waited = clock.monotonic().saturating_sub(started_at);
@@ -96,6 +104,11 @@ impl Core {
     ) -> MutexGuard<'a, Writer> {
         let remaining = self.remaining_bytes(&writer);
         let Some(frozen) = &writer.draining else { return writer };
+        if remaining <= self.limit * 3 / 4
+            && let Some(pacer) = self.engine.pacer()
+        {
+            pacer.hurry();
+        }
         if !self.env.has_threads || remaining == 0 || remaining > self.limit / 4 {
             return writer;
         }

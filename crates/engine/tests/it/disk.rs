@@ -202,24 +202,24 @@ macro_rules! disk_tests {
             fn corrupt_metadata_block_poisons_engine() {
                 let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
-                let engine = open(&copy).unwrap();
-                let old = engine.snapshot().unwrap();
-
                 for table in files(&copy).into_iter().filter($table) {
                     // In both engines, an SST starts with a data block.
                     change(&table, |bytes| bytes[20] ^= 1);
                 }
 
-                let iter = old.iter(ColumnFamily::Meta, &KeyRange::all());
+                // The default engine reads its metadata into memory when it opens.
+                let engine = open(&copy).unwrap();
+                let mut old = None;
+                let iter = engine.snapshot().and_then(|snapshot| {
+                    old.insert(snapshot).iter(ColumnFamily::Meta, &KeyRange::all())
+                });
                 let error = iter.and_then(|mut iter| iter.seek_to_first()).unwrap_err();
                 // A compaction thread may read the block first, and poison the engine.
                 let cause = if let Error::Poisoned { cause } = &error { cause } else { &error };
                 assert!(matches!(cause, Error::Corrupt { .. }), "{error}");
                 disk::assert_poisoned(&*engine);
-                assert!(matches!(
-                    old.get(ColumnFamily::Default, b"k"),
-                    Err(Error::Poisoned { .. })
-                ));
+                let read = old.map(|old| old.get(ColumnFamily::Default, b"k"));
+                assert!(matches!(read, None | Some(Err(Error::Poisoned { .. }))));
             }
 
             /// A flush that cannot write its SST must poison the engine instead of hanging.

@@ -254,7 +254,9 @@ fn log_tail(
 
     while last_read < last {
         let mut chunk = Vec::new();
-        for entry in log.entries(region.0, last_read + 1, last + 1, CHUNK_BYTES)? {
+        // Unsafe recovery is rare enough to make the Raft thread wait for the disk.
+        let read = || log.entries(region.0, last_read + 1, last + 1, CHUNK_BYTES);
+        for entry in runtime::blocking::allow(read)? {
             let entry =
                 from_log(entry).map_err(|error| Error::Raft { region, error: error.into() })?;
             last_read = entry.index;

@@ -156,6 +156,48 @@ fn missing_entry_is_an_error() {
     assert_eq!(safe_point(&engine, 1), 0);
 }
 
+/// A state machine for which the safe point 99 needs data that is never in memory.
+struct ColdMachine;
+
+impl StateMachine for ColdMachine {
+    type Response = ();
+
+    fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> engine::Result<()> {
+        if command[7] == 99 && !runtime::blocking::may_wait() {
+            return Err(engine::Error::NotInMemory);
+        }
+        SafePointMachine::default().apply(command, changes)
+    }
+}
+
+#[test]
+fn cold_command_delays_only_the_later_entries_of_its_region() {
+    let engine = MemoryEngine::new();
+    let mut applier = Applier::new(Arc::new(engine.clone()), ColdMachine);
+    let register = |id, range| Task::Register {
+        region: Region { id: RegionId(id), range, ..region() }.into(),
+        peer_id: LOCAL_PEER,
+        applied: ApplyState::FIRST,
+    };
+    let entries =
+        |id, entries| Task::Entries { region_id: RegionId(id), peer_id: LOCAL_PEER, entries };
+
+    let tasks = vec![
+        register(1, KeyRange::new("", "m")),
+        register(2, KeyRange::new("m", "")),
+        entries(1, vec![raise_entry(6, 20), raise_entry(7, 99)]),
+        entries(1, vec![raise_entry(8, 100)]),
+        entries(2, vec![raise_entry(6, 30)]),
+    ];
+    applier.apply(tasks).unwrap();
+    assert_eq!((safe_point(&engine, 1), safe_point(&engine, 2)), (20, 30));
+
+    applier.take_prefetch().unwrap().run(&engine).unwrap();
+    assert!(applier.take_prefetch().is_none(), "the prefetch is still in flight");
+    applier.apply(vec![Task::Prefetched]).unwrap();
+    assert_eq!(safe_point(&engine, 1), 100);
+}
+
 /// Checks a valid applier after `plant` has changed it.
 fn check_after(plant: impl FnOnce(&mut Applier<SafePointMachine>)) -> Result<(), String> {
     let (mut applier, _) = applier();

@@ -66,6 +66,7 @@ impl Work {
             Work::Task(
                 Task::Install { .. }
                 | Task::Finish(_)
+                | Task::Prefetched
                 | Task::ForceLeader { .. }
                 | Task::Destroy { .. }
                 | Task::CreateEmpty { .. }
@@ -192,6 +193,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         let applied = applier.apply(work.into_iter().map(task))?;
         for job in applier.take_jobs() {
             self.jobs.submit(Job::Range(job));
+        }
+        if let Some(prefetch) = applier.take_prefetch() {
+            self.jobs.submit(Job::Prefetch(prefetch));
         }
 
         let elapsed = self.clock.monotonic().saturating_sub(start);

@@ -12,7 +12,7 @@ use types::{
 
 use crate::{
     StoreConfig,
-    apply::RangeJobResult,
+    apply::Task,
     error::Error,
     message::{MessageBody, StoreMessage},
     snapshot::Descriptor,
@@ -42,7 +42,7 @@ pub(super) enum InboxItem<A, W> {
     /// The apply thread's results for `count` work items.
     Applied { applied: Input<A>, count: usize },
     /// The result of a job of the applier.
-    RangeJobDone(RangeJobResult),
+    JobDone(Box<Task>),
     /// Another store asks whether it should send a snapshot.
     SnapshotOffer(Box<Descriptor>, OfferReply),
     /// The log thread has released the Raft log writer.

@@ -1,8 +1,9 @@
 //! Slow jobs that run off the poll and apply threads. Engine syncs, snapshot generation,
-//! installations and split checks each have a thread, so that they do not wait for each other.
+//! installations, split checks and the two kinds of disk reads each have a thread, so that they do
+//! not wait for each other.
 //!
 //! A job can fail because of corrupt data or a full disk. It then logs the error, and the store
-//! retries later. Only a poisoned engine or a failed engine sync stops the store.
+//! retries later. Only a poisoned engine or log, or a failed engine sync stops the store.
 
 use std::{
     num::NonZeroU64,
@@ -18,12 +19,12 @@ use super::{
     inbox::{Inbox, InboxItem},
 };
 use crate::{
-    apply::RangeJob,
+    apply::{Prefetch, RangeJob, Task},
     error::{Error, Result},
     snapshot::Snapshots,
     split_check::{KeyEncoding, SplitJob},
     state::ApplyState,
-    store::Input,
+    store::{EntryFetch, Input},
 };
 
 /// A background job.
@@ -35,6 +36,8 @@ pub(super) enum Job {
     DeleteGeneratedSnapshot { region_id: RegionId, applied: ApplyState },
     Range(RangeJob),
     CheckSplit(SplitJob),
+    FetchEntries(EntryFetch),
+    Prefetch(Prefetch),
 }
 
 /// The name and the queue of each job thread.
@@ -47,6 +50,8 @@ pub(super) struct JobQueues {
     generations: mpsc::Sender<Job>,
     installs: mpsc::Sender<Job>,
     checks: mpsc::Sender<Job>,
+    fetches: mpsc::Sender<Job>,
+    prefetches: mpsc::Sender<Job>,
 }
 
 impl JobQueues {
@@ -62,6 +67,8 @@ impl JobQueues {
             generations: queue("raft-generate"),
             installs: queue("raft-install"),
             checks: queue("raft-jobs"),
+            fetches: queue("raft-fetch"),
+            prefetches: queue("raft-prefetch"),
         };
         (queues, receivers)
     }
@@ -71,6 +78,8 @@ impl JobQueues {
             Job::SyncEngine => &self.syncs,
             Job::GenerateSnapshot { .. } | Job::DeleteGeneratedSnapshot { .. } => &self.generations,
             Job::Range(_) => &self.installs,
+            Job::FetchEntries(_) => &self.fetches,
+            Job::Prefetch(_) => &self.prefetches,
             // An installation may be waiting for the disk space that the deletion frees.
             Job::CheckSplit(_) | Job::DeleteReceivedSnapshot { .. } => &self.checks,
         };
@@ -87,6 +96,7 @@ pub type KeyEncodingFn = Arc<dyn Fn() -> KeyEncoding + Send + Sync>;
 #[derive(Clone)]
 pub(super) struct JobContext {
     pub(super) engine: Arc<dyn Engine>,
+    pub(super) log: raft_log::RaftLog,
     pub(super) snapshots: Snapshots,
     pub(super) key_encoding: KeyEncodingFn,
     pub(super) events: Arc<dyn Events>,
@@ -132,7 +142,14 @@ impl JobContext {
                 if let Some(error) = result.error() {
                     self.log("failed to install or delete region data", result.region_id(), error);
                 }
-                inbox.push_unbounded(InboxItem::RangeJobDone(result));
+                inbox.push_unbounded(InboxItem::JobDone(Box::new(Task::Finish(result))));
+            }
+            Job::FetchEntries(fetch) => report(Input::EntriesFetched(fetch.run(&self.log)?)),
+            Job::Prefetch(prefetch) => {
+                if let Err(error) = prefetch.run(&*self.engine) {
+                    self.log("failed to read data for the applier", None, &error.into());
+                }
+                inbox.push_unbounded(InboxItem::JobDone(Box::new(Task::Prefetched)));
             }
             Job::CheckSplit(job) => {
                 let SplitJob { region_id, epoch, .. } = job;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::{Clock, task::CpuTimes};
+use runtime::{Clock, blocking, task::CpuTimes};
 use types::{RegionError, limits};
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
     waiters::{PendingRequest, Waiters},
 };
 use crate::{
-    apply::{StateMachine, Task},
+    apply::StateMachine,
     error::{Error, Result},
     message::StoreMessage,
     snapshot::{Descriptor, Snapshots},
@@ -135,7 +135,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// Runs the poll thread. A panic stops the store like any fatal error, because the other
     /// threads and pending requests would otherwise wait forever.
     pub(super) fn run(mut self) {
-        let polled = panic::catch_unwind(AssertUnwindSafe(|| self.poll()));
+        let polled = panic::catch_unwind(AssertUnwindSafe(|| blocking::forbid(|| self.poll())));
         if let Err(error) = polled.unwrap_or_else(|_| Err(Error::panicked())) {
             self.inbox.fail(error);
         }
@@ -263,8 +263,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.state.applying -= count;
                 self.step_applied(applied)
             }
-            InboxItem::RangeJobDone(result) => {
-                self.state.work.push(Work::Task(Task::Finish(result)));
+            InboxItem::JobDone(task) => {
+                self.state.work.push(Work::Task(*task));
                 Ok(())
             }
             InboxItem::SnapshotOffer(descriptor, reply) => {
@@ -375,6 +375,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.state.work.push(Work::Install { peer_id, descriptor });
             }
             Output::SyncEngine => self.jobs.submit(Job::SyncEngine),
+            Output::FetchEntries(fetch) => self.jobs.submit(Job::FetchEntries(fetch)),
             Output::GenerateSnapshot { region_id } => {
                 self.jobs.submit(Job::GenerateSnapshot { region_id });
             }

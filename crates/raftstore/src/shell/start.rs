@@ -209,7 +209,9 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let events = Arc::clone(&poll.events);
         let clock = Arc::clone(&poll.clock);
         let log_limiter = LogLimiter::default();
-        let context = JobContext { engine, snapshots, key_encoding, events, clock, log_limiter };
+        let log = poll.store.cx.log.clone();
+        let context =
+            JobContext { engine, log, snapshots, key_encoding, events, clock, log_limiter };
         Ok((handle, poll, queues, context))
     }
 

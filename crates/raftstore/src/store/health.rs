@@ -33,6 +33,8 @@ const BUSY_ALL_TICKS: u64 = 50;
 pub struct StoreHealth {
     /// The number of ticks so far. If it stops growing, the other fields are stale.
     pub ticks: u64,
+    /// The number of times that a follower has timed out and started an election.
+    pub elections: u64,
     /// The replicas, probes and resolved timestamps that make no progress.
     pub problems: Vec<Problem>,
     /// The first 256 regions whose replica is corrupt.
@@ -66,6 +68,7 @@ impl<A> Store<A> {
 
         let partners = self.hibernator.partner_stores();
         StoreHealth {
+            elections: self.elections,
             ticks: self.cx.ticks,
             problems,
             corrupt_regions: self.local_status.corrupt_regions.clone(),

@@ -182,6 +182,8 @@ impl<A> Store<A> {
             syncing: None,
             truncations: Default::default(),
             log_gc: Default::default(),
+            fetcher: Default::default(),
+            elections: 0,
             disk_space: Default::default(),
             apply_queue: Default::default(),
             large_writes: Default::default(),

@@ -10,11 +10,14 @@
 //!
 //! Pessimistic locks may stay in the leader's memory instead (`lock_policy.rs`). Such a command
 //! completes on the caller's thread, and needs the same proof of leadership as a read.
+//!
+//! A command that misses the caches runs again on a disk thread, with its snapshot and its latches.
 
 use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time::Duration};
 
+use engine::Snapshot;
 use raftstore::{lock_table::LockTable, traffic::Served};
-use runtime::{LogLimiter, wait::Wait};
+use runtime::{LogLimiter, blocking, wait::Wait};
 use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{PessimisticLock, PessimisticLockResponse},
@@ -100,7 +103,7 @@ pub(super) struct Executor {
 #[derive(Debug)]
 pub(super) struct CommandGuards {
     _memory_locks: MemoryLockGuard,
-    _latched: Latched,
+    _latched: Option<Latched>,
     _permit: Option<Latched>,
     _key_mode: Option<KeyModeGuard>,
     /// The in-memory pessimistic locks that the command replaces.
@@ -148,6 +151,13 @@ struct Evaluated {
     /// The leader term of the snapshot. The changes are valid only in this term.
     term: u64,
     changes: Vec<Modify>,
+    table_use: TableUse,
+    memory_locks: MemoryLockGuard,
+}
+
+/// The result of running a command against a snapshot.
+struct Run {
+    result: txn::Result<Vec<Modify>>,
     table_use: TableUse,
     memory_locks: MemoryLockGuard,
 }
@@ -255,6 +265,20 @@ impl Executor {
                 wake(&self.waits, &key.into());
             }
         }
+    }
+
+    fn run(
+        &self,
+        command: &mut dyn DynCommand,
+        properties: &Properties,
+        snapshot: &dyn Snapshot,
+        locks: &Arc<LockTable>,
+    ) -> Run {
+        let (result, table_use) =
+            self.lock_policy.run(command, properties, snapshot, locks, &self.concurrency);
+        // Create the guard at once, so that every early exit releases the in-memory locks.
+        let memory_locks = MemoryLockGuard::new(&self.concurrency, command.memory_lock_keys());
+        Run { result, table_use, memory_locks }
     }
 
     /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
@@ -385,12 +409,12 @@ impl Storage {
         let permit = executor.acquire_region_permit(region.id, properties.purpose, size).await;
         let span = KeySpan::of_keys(&keys);
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
-        let latched = executor.latches.acquire(latched_keys).await;
+        let mut latched = Some(executor.latches.acquire(latched_keys).await);
 
         let Evaluated { term, changes, table_use, memory_locks } =
-            match self.evaluate(ctx, &region, command, &properties, span).await? {
+            match self.evaluate(ctx, &region, command, &properties, span, &mut latched).await? {
                 Ok(evaluated) => evaluated,
-                Err(error) => return Ok(Err(Rejected { error, latched: Some(latched) })),
+                Err(error) => return Ok(Err(Rejected { error, latched })),
             };
 
         pause!("before a command changes the lock table");
@@ -455,14 +479,15 @@ impl Storage {
     }
 
     /// Runs a command against the leader's applied state, and retries if the leadership changes
-    /// meanwhile. The caller must hold the command's latches.
+    /// meanwhile. `latched` must hold the command's latches.
     async fn evaluate(
         &self,
         ctx: &RequestContext,
-        region: &Region,
+        region: &Arc<Region>,
         command: &mut dyn DynCommand,
         properties: &Properties,
         span: KeySpan,
+        latched: &mut Option<Latched>,
     ) -> Result<Result<Evaluated, KeyError>> {
         let inner = self.inner();
         let executor = inner.executor();
@@ -485,7 +510,7 @@ impl Storage {
                 // usually waits until it has. If the applier is stalled, only a write waits.
                 self.confirm_leadership(ctx).await?;
                 if inner.leader_term(region.id).is_none() {
-                    Box::pin(self.write_barrier(Arc::new(region.clone()))).await?;
+                    Box::pin(self.write_barrier(Arc::clone(region))).await?;
                 }
                 continue;
             };
@@ -506,23 +531,27 @@ impl Storage {
             {
                 return Ok(Err(error));
             }
-            let fences = self.find_fences(&fence_search, &*snapshot, region)?;
+            let fences = self.find_fences(fence_search, &snapshot, region).await?;
             if !fences.is_empty() && !has_lease {
                 // Clients do not retry after a fence's error, so a deposed leader must not send it.
                 self.confirm_leadership(ctx).await?;
             }
             flashback::check_command(region.id, &fences, command, properties.purpose)?;
 
-            let (result, table_use) = executor.lock_policy.run(
-                command,
-                properties,
-                &*snapshot,
-                locks,
-                &executor.concurrency,
-            );
-            // Create the guard at once, so that every early exit releases the in-memory locks.
-            let memory_locks =
-                MemoryLockGuard::new(&executor.concurrency, command.memory_lock_keys());
+            let mut run =
+                blocking::in_memory(|| executor.run(command, properties, &*snapshot, &locks));
+            if matches!(run.result, Err(txn::Error::Engine(engine::Error::NotInMemory))) {
+                run = Box::pin(self.run_on_disk(command, snapshot, locks, latched)).await?;
+
+                // The command has read the lock table long after its snapshot. A new term or a split
+                // would have emptied the table.
+                let leader = inner.leader_snapshot(region)?;
+                if leader.is_none_or(|now| (now.term, now.version) != (term, version)) {
+                    continue;
+                }
+            }
+
+            let Run { result, table_use, memory_locks } = run;
             if let (Purpose::EndTxn, Ok(changes)) = (properties.purpose, &result) {
                 flashback::check_fences_remain(region.id, &fences, changes)?;
             }
@@ -547,6 +576,31 @@ impl Storage {
 
         tracing::debug!(region = region.id.0, "leadership changed in every attempt of a command");
         Err(RegionError::NotLeader { region: region.id, leader: None }.into())
+    }
+
+    /// Runs a command on a disk thread. The thread owns the latches meanwhile, because it may insert
+    /// in-memory locks after the caller has been cancelled.
+    async fn run_on_disk(
+        &self,
+        command: &mut dyn DynCommand,
+        snapshot: Arc<dyn Snapshot>,
+        locks: Arc<LockTable>,
+        latched: &mut Option<Latched>,
+    ) -> Result<Run> {
+        let mut copy = command.detach();
+        let latches = latched.take().filter(|_| !mutant!("txn_moved_read_drops_latches"));
+        let job = self.on_disk_thread(move |storage| {
+            let properties = copy.properties();
+            copy.prefetch(&*snapshot);
+            let run = storage.inner().executor().run(&mut *copy, &properties, &*snapshot, &locks);
+            // A tuple is dropped in order, so the latches outlive the in-memory locks.
+            (run, copy, latches)
+        });
+
+        let (run, mut copy, latches) = job.await?;
+        *latched = latches;
+        command.adopt(&mut *copy);
+        Ok(run)
     }
 
     /// Waits for a read index. Few commands need one, so its future is boxed.

@@ -1,6 +1,8 @@
 //! Runs the two phases of a flashback in one region, and keeps other requests out of its fences.
 //! [`txn::flashback`] describes the protocol.
 
+use std::sync::Arc;
+
 use engine::Snapshot;
 use txn::{
     KeyError, Lock, LockInfo, Read,
@@ -116,13 +118,23 @@ impl Storage {
     }
 
     /// Returns the fences that `snapshot` has in `region`.
-    pub(super) fn find_fences(
+    pub(super) async fn find_fences(
         &self,
-        search: &FenceSearch<'_>,
-        snapshot: &dyn Snapshot,
-        region: &Region,
+        search: FenceSearch,
+        snapshot: &Arc<dyn Snapshot>,
+        region: &Arc<Region>,
     ) -> Result<Vec<Fence>> {
-        search.find(snapshot, region).map_err(|error| self.txn_error(error.into()))
+        let index = &self.inner().executor().fences;
+        let mut found = runtime::blocking::in_memory(|| search.find(index, &**snapshot, region));
+        if matches!(found, Err(engine::Error::NotInMemory)) {
+            let index = index.clone();
+            let snapshot = Arc::clone(snapshot);
+            let region = Arc::clone(region);
+            found =
+                Box::pin(self.on_disk_thread(move |_| search.find(&index, &*snapshot, &region)))
+                    .await?;
+        }
+        found.map_err(|error| self.txn_error(error.into()))
     }
 
     /// Finds out which parts of `range` in the request's region are fenced.
@@ -136,7 +148,7 @@ impl Storage {
         let (snapshot, region) = self.txn_snapshot(ctx).await?;
         let range = range.intersect(&user_range(&region));
 
-        let mut fences = self.find_fences(&search, &*snapshot, &region)?;
+        let mut fences = self.find_fences(search, &snapshot, &region).await?;
         fences.retain(|fence| fence.range.overlaps(&range));
         reject_if(region.id, &fences, |fence| fence.flashback != flashback)?;
 
@@ -156,8 +168,9 @@ impl Storage {
     /// Returns the first locks of transactions in `range`.
     async fn first_locks(&self, ctx: &RequestContext, range: &KeyRange) -> Result<Vec<LockInfo>> {
         let is_txn_lock = |lock: &Lock| Fence::from_lock(lock).is_none();
-        let scan = self.txn_inspect(ctx, |snapshot, _| {
-            txn::find_locks(snapshot, range, is_txn_lock, LOCKS_PER_STEP)
+        let range = range.clone();
+        let scan = self.txn_inspect(ctx, move |snapshot, _| {
+            txn::find_locks(snapshot, &range, is_txn_lock, LOCKS_PER_STEP)
         });
         let (locks, _) = scan.await?;
         Ok(locks.into_iter().map(|(key, lock)| lock.into_info(key)).collect())
@@ -173,12 +186,13 @@ impl Storage {
     ) -> Result<Option<Vec<Bytes>>> {
         while let Some(range) = rest.take() {
             runtime::offload::enter_heavy().await;
-            let scan = self.txn_inspect(ctx, |snapshot, _| {
+            let end = range.end.clone();
+            let scan = self.txn_inspect(ctx, move |snapshot, _| {
                 flashback.changed_keys(snapshot, &range, commit_ts, KEYS_PER_STEP)
             });
             let (keys, next) = scan.await?;
 
-            *rest = next.map(|start| KeyRange { start, end: range.end });
+            *rest = next.map(|start| KeyRange { start, end });
             if !keys.is_empty() {
                 return Ok(Some(keys));
             }

@@ -53,7 +53,8 @@ pub struct GcPass {
 }
 
 /// A GC command that makes every replica raise all safe points, not only that of its keys.
-struct GcWithSafePoints<'a>(Gc, &'a SafePoints);
+#[derive(Clone)]
+struct GcWithSafePoints(Gc, SafePoints);
 
 impl Storage {
     /// Returns the highest GC safe points that this store has applied.
@@ -187,14 +188,19 @@ impl GcPass {
             keys_max: KEYS_PER_STEP,
         };
         let page = storage.scan_page(&scan, &*snapshot, &stored_range(range))?;
-        drop(snapshot);
         self.cost += page.cost;
 
         let end = user_key(&page.range.end)?;
         if !page.keys.is_empty() {
             let Some(ctx) = ctx else { return Ok((0, end)) };
             let keys = page.keys.iter().map(|key| user_key(key)).collect::<Result<_>>()?;
-            collect(storage, ctx, keys, safe_point, &self.safe_points).await?;
+            let gc = Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL };
+
+            // Once the command holds latches, its reads can no longer yield to those of clients.
+            let prefetch = || engine::prefetch(&gc.keys, |key| gc.touch(&*snapshot, key));
+            runtime::blocking::in_background(prefetch);
+            drop(snapshot);
+            collect(storage, ctx, gc.keys, safe_point, &self.safe_points).await?;
         }
 
         storage.inner().marks.lock().record(scan.garbage, &page);
@@ -202,7 +208,7 @@ impl GcPass {
     }
 }
 
-impl Command for GcWithSafePoints<'_> {
+impl Command for GcWithSafePoints {
     type Response = Vec<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
@@ -211,6 +217,10 @@ impl Command for GcWithSafePoints<'_> {
 
     fn latest_ts(&self) -> Option<TimeStamp> {
         self.0.latest_ts()
+    }
+
+    fn touch(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<(), txn::Error> {
+        self.0.touch(snapshot, key)
     }
 
     fn run(
@@ -222,7 +232,7 @@ impl Command for GcWithSafePoints<'_> {
     }
 }
 
-impl TxnWrite for GcWithSafePoints<'_> {
+impl TxnWrite for GcWithSafePoints {
     const PURPOSE: Purpose = Gc::PURPOSE;
     const QUERY: Option<Query> = Gc::QUERY;
 
@@ -281,7 +291,8 @@ async fn collect(
     all: &SafePoints,
 ) -> Result<()> {
     while !keys.is_empty() {
-        let command = GcWithSafePoints(Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL }, all);
+        let command =
+            GcWithSafePoints(Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL }, all.clone());
         keys = match storage.txn_write(ctx, command).await? {
             Ok(remaining_keys) => remaining_keys,
             Err(error) => return Err(Error::InvalidRequest(error.to_string())),

@@ -19,20 +19,23 @@ use crate::{
 
 impl Storage {
     /// Calls `inspect` with a linearizable snapshot of the request's region, which this store must
-    /// lead. The closure runs on the calling thread, so callers should split long scans into
-    /// batches.
+    /// lead. The closure runs on the calling thread unless it needs the disk, so callers should
+    /// split long scans into batches.
     ///
     /// # Errors
     ///
     /// Returns the same errors as a raw read.
-    pub async fn txn_inspect<T>(
+    pub async fn txn_inspect<T: Send + 'static>(
         &self,
         ctx: &RequestContext,
-        inspect: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
+        inspect: impl Fn(&dyn Snapshot, &Region) -> Result<T, txn::Error> + Send + 'static,
     ) -> Result<T> {
         let locks = self.lock_snapshot(ctx);
         let (snapshot, region) = self.txn_snapshot(ctx).await?;
-        self.inspect(&*snapshot, &locks, |records| inspect(records, &region))
+        let read = move |storage: &Storage| {
+            storage.inspect(&*snapshot, &locks, |records| inspect(records, &region))
+        };
+        self.read_or_move(read).await
     }
 
     /// Like [`txn_inspect`](Storage::txn_inspect), but uses an existing `view`. This method is
@@ -98,7 +101,7 @@ impl Storage {
         }
 
         let key = Key::new(user_key.clone());
-        let find = |snapshot: &dyn Snapshot, _: &Region| {
+        let find = move |snapshot: &dyn Snapshot, _: &Region| {
             let mut reader = Reader::new(snapshot);
             let lock = reader.load_lock_for(&key, start_ts)?;
             let is_locked = lock.is_some_and(|lock| lock.start_ts == start_ts);

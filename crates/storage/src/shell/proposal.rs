@@ -18,17 +18,15 @@ use std::{
 use runtime::wait::Wait;
 use types::{RegionError, sync::Mutex};
 
-use super::{executor::CommandGuards, storage::Inner};
-use crate::{
-    Error, KeyModeGuard, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed,
-};
+use super::executor::CommandGuards;
+use crate::{Error, KeyModeGuard, Result, Swapped, command::CommandResult};
 
 /// A proposed write. Await it on any runtime, or block on it with [`wait`](Proposal::wait).
 ///
 /// By the time a proposal is returned, its command is already queued for its region, behind all
-/// earlier commands. The first writes to an API v1 cluster are an exception: such a write is queued
-/// only when its proposal is polled after the key mode has been pinned. Dropping a proposal does
-/// not cancel a queued command.
+/// earlier commands. The exceptions are the first writes to an API v1 cluster, which wait for the
+/// key mode, and a compare-and-swap whose key is not in memory. They are queued only while their
+/// proposal is polled. Dropping a proposal does not cancel a queued command.
 ///
 /// # Errors
 ///
@@ -43,19 +41,12 @@ pub struct Proposal<T> {
 enum State {
     /// The command was rejected before it was proposed.
     Rejected(Error),
-    /// The command is waiting for the scheduler to pin the key mode.
-    PinningKeyMode(Box<PendingPin>),
+    /// The command is waiting for the scheduler or the disk before it is proposed.
+    Deferred(Pin<Box<dyn Future<Output = Result<Proposal<()>>> + Send>>),
     /// The command was proposed and is in flight or complete.
     Proposed(Arc<Slot>),
     /// The result was returned to the caller.
     Finished,
-}
-
-struct PendingPin {
-    guard: KeyModeGuard,
-    key_mode: PinKeyModeFuture,
-    storage: Arc<Inner>,
-    command: Routed,
 }
 
 /// Marks the types that a [`Proposal`] can resolve to, which are the result types of the write
@@ -219,15 +210,11 @@ impl<T> Proposal<T> {
         Proposal { state: State::Proposed(slot), result: PhantomData }
     }
 
-    /// Creates a proposal that waits for the key mode to be pinned before it proposes `command`.
-    pub(super) fn pinning_key_mode(
-        guard: KeyModeGuard,
-        key_mode: PinKeyModeFuture,
-        storage: Arc<Inner>,
-        command: Routed,
+    /// Creates a proposal that continues as the result of `propose`, but with its own result type.
+    pub(super) fn deferred(
+        propose: impl Future<Output = Result<Proposal<()>>> + Send + 'static,
     ) -> Proposal<T> {
-        let pending = PendingPin { guard, key_mode, storage, command };
-        Proposal { state: State::PinningKeyMode(Box::new(pending)), result: PhantomData }
+        Proposal { state: State::Deferred(Box::pin(propose)), result: PhantomData }
     }
 }
 
@@ -275,15 +262,12 @@ impl State {
         loop {
             match mem::replace(self, State::Finished) {
                 State::Rejected(error) => return Poll::Ready(Err(error)),
-                State::PinningKeyMode(mut pending) => {
-                    let Poll::Ready(pinned) = pending.key_mode.as_mut().poll(cx) else {
-                        *self = State::PinningKeyMode(pending);
-                        Wait::Scheduler.note();
+                State::Deferred(mut propose) => {
+                    let Poll::Ready(proposal) = propose.as_mut().poll(cx) else {
+                        *self = State::Deferred(propose);
                         return Poll::Pending;
                     };
-
-                    let PendingPin { guard, storage, command, .. } = *pending;
-                    *self = storage.propose_pinned::<()>(guard, pinned, command).state;
+                    *self = proposal?.state;
                 }
                 State::Proposed(slot) => {
                     let Poll::Ready(result) = slot.poll(cx) else {
@@ -303,7 +287,7 @@ impl<T> fmt::Debug for Proposal<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match &self.state {
             State::Rejected(_) => "Rejected",
-            State::PinningKeyMode(_) => "PinningKeyMode",
+            State::Deferred(_) => "Deferred",
             State::Proposed(_) => "Proposed",
             State::Finished => "Finished",
         };

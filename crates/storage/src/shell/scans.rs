@@ -43,7 +43,8 @@ impl Storage {
         range: &KeyRange,
     ) -> Result<Page> {
         let (range, mark) = self.inner().marks.lock().first_part(scan.garbage, range);
-        scan.page(snapshot, range, mark).map_err(|error| self.txn_error(error))
+        let page = runtime::blocking::in_background(|| scan.page(snapshot, range, mark));
+        page.map_err(|error| self.txn_error(error))
     }
 
     fn persist_marks(&self) -> engine::Result<()> {

@@ -16,14 +16,14 @@ use raftstore::{
     shell::StoreShell,
     state::PeerState,
 };
-use runtime::{Clock, LogLimiter, wait::Wait};
+use runtime::{Clock, LogLimiter, blocking, wait::Wait};
 use txn::Concurrency;
 use types::{
     ApiMode, Bytes, Cf, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
 };
 
 use super::{
-    Proposal, View,
+    DiskThreads, Proposal, View,
     executor::{CommandGuards, Executor, TimestampOracle},
     proposal::{FromCommandResult, ReadTerm, Slot},
     replicated::{RaftHandle, Replicated, Replication, StartShell},
@@ -57,6 +57,8 @@ pub struct StorageOptions {
     pub timestamps: Option<Arc<dyn TimestampOracle>>,
     /// How the store keeps pessimistic locks.
     pub locks: LockPolicy,
+    /// The threads for reads that miss the caches. If `None`, the caller's thread waits for the disk.
+    pub disk_threads: Option<Arc<dyn DiskThreads>>,
 }
 
 impl fmt::Debug for StorageOptions {
@@ -80,6 +82,7 @@ pub(super) struct Inner {
     replicated: Replicated,
     key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
     executor: Executor,
+    pub(super) disk_threads: Option<Arc<dyn DiskThreads>>,
     /// What MVCC GC and the TTL sweep know from their earlier scans.
     pub(super) marks: Mutex<Marks>,
     /// Held while changed marks are written to the engine.
@@ -172,7 +175,14 @@ impl Storage {
             fences,
             seen_before,
         );
-        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
+        Ok(Storage::new(
+            ident,
+            replicated,
+            options.key_mode_pinner,
+            options.disk_threads,
+            executor,
+            marks,
+        ))
     }
 
     /// Like [`open`](Storage::open), but starts no threads. The store's state machines are driven
@@ -206,13 +216,21 @@ impl Storage {
             fences,
             seen_before,
         );
-        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
+        Ok(Storage::new(
+            ident,
+            replicated,
+            options.key_mode_pinner,
+            options.disk_threads,
+            executor,
+            marks,
+        ))
     }
 
     fn new(
         ident: StoreIdent,
         replicated: Replicated,
         key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
+        disk_threads: Option<Arc<dyn DiskThreads>>,
         executor: Executor,
         marks: Marks,
     ) -> Storage {
@@ -223,6 +241,7 @@ impl Storage {
             replicated,
             key_mode_pinner,
             executor,
+            disk_threads,
             marks: Mutex::new(marks),
             marks_writer: Mutex::default(),
             unswept: Mutex::default(),
@@ -459,13 +478,27 @@ impl Storage {
     ) -> Proposal<Swapped> {
         let now_ms = self.inner.now_ms();
         self.inner.note_ttls(&[ttl_s], now_ms);
-        self.write(|checks| {
-            let routed = checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms)?;
-            if let Command::CompareAndSwap(swap) = &routed.command {
-                self.inner.check_readable(swap)?;
+        let routed =
+            match self.inner.checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms) {
+                Ok(routed) => routed,
+                Err(error) => return Proposal::rejected(error),
+            };
+        let Command::CompareAndSwap(swap) = &routed.command else {
+            return self.write_checked(routed);
+        };
+
+        match blocking::in_memory(|| self.inner.check_readable(swap)) {
+            Ok(()) => self.write_checked(routed),
+            Err(error) if error.is_cache_miss() => {
+                let storage = self.clone();
+                let swap = swap.clone();
+                Proposal::deferred(async move {
+                    storage.on_disk_thread(move |it| it.inner.check_readable(&swap)).await??;
+                    Ok(storage.write_checked(routed))
+                })
             }
-            Ok(routed)
-        })
+            Err(error) => Proposal::rejected(error),
+        }
     }
 
     /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
@@ -525,12 +558,13 @@ impl Storage {
         match (self.inner.replicated.key_mode.get(), &self.inner.key_mode_pinner) {
             (Some(pinned), _) => self.inner.propose_pinned(guard, Ok(pinned), command),
             (None, None) => self.inner.propose_pinned(guard, Ok(KeyMode::Raw), command),
-            (None, Some(key_mode_pinner)) => Proposal::pinning_key_mode(
-                guard,
-                key_mode_pinner.pin_key_mode(KeyMode::Raw),
-                self.inner.clone(),
-                command,
-            ),
+            (None, Some(key_mode_pinner)) => {
+                let pinned = Wait::Scheduler.on(key_mode_pinner.pin_key_mode(KeyMode::Raw));
+                let inner = Arc::clone(&self.inner);
+                Proposal::deferred(
+                    async move { Ok(inner.propose_pinned(guard, pinned.await, command)) },
+                )
+            }
         }
     }
 }
@@ -554,11 +588,14 @@ impl Inner {
     }
 
     /// Rejects a compare-and-swap of a corrupt key. Its entry could not be applied, and would halt
-    /// the whole region if there is no healthy replica. The applier handles all other errors.
+    /// the whole region if there is no healthy replica. The read also caches the key for the
+    /// applier, which handles all other errors.
     pub(super) fn check_readable(&self, swap: &CompareAndSwap) -> Result<()> {
         let snapshot = self.replicated.snapshot();
         match snapshot.and_then(|snapshot| snapshot.get(swap.cf.into(), &swap.key)) {
-            Err(error) if error.is_corrupt_data() => Err(error.into()),
+            Err(error @ (engine::Error::CorruptData { .. } | engine::Error::NotInMemory)) => {
+                Err(error.into())
+            }
             _ => Ok(()),
         }
     }
@@ -580,7 +617,7 @@ impl Inner {
     }
 
     /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
-    pub(super) fn propose_pinned<T>(
+    fn propose_pinned<T>(
         &self,
         guard: KeyModeGuard,
         pinned: Result<KeyMode, String>,

@@ -214,7 +214,7 @@ impl Storage {
         };
 
         let (snapshot, region) = &region_snapshot;
-        let fences = self.find_fences(&fence_search, &**snapshot, region)?;
+        let fences = self.find_fences(fence_search, snapshot, region).await?;
         flashback::check_read(region.id, &fences, target, at)?;
 
         if is_stale_read {

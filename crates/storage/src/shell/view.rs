@@ -18,9 +18,9 @@ const PREFETCHED_MAX: usize = 128;
 /// A point-in-time view of the data, made of an engine snapshot and a clock reading.
 ///
 /// All reads see the same state, so a batch of point reads only needs one snapshot. Do not keep a
-/// view for longer than a request, because it prevents old data from being reclaimed. Reads block
-/// on disk I/O after a cache miss. Reads never pin the key mode, and they keep working when the
-/// disk is full.
+/// view for longer than a request, because it prevents old data from being reclaimed. After a cache
+/// miss, a read waits or fails as its thread demands ([`runtime::blocking`]). Reads never pin the key
+/// mode, and they keep working when the disk is full.
 #[derive(Clone, Debug)]
 pub struct View {
     inner: Arc<Inner>,

@@ -9,7 +9,14 @@ use super::*;
 const LIMITS: Limits =
     Limits { write_queue_bytes: 64 << 20, read_queue_len: 100_000, read_threads: 1 };
 
-const BUSY: Load = Load { busy_percent: 100, fsync: Duration::ZERO, has_light_clients: false };
+const BUSY: Load = Load {
+    busy_percent: 100,
+    fsync: Duration::ZERO,
+    has_light_clients: false,
+    disk_depth: None,
+    burst_bytes: None,
+    is_flush_behind: false,
+};
 
 fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -113,6 +120,19 @@ fn light_client_overtakes_a_backlog() {
         lane.serve(300);
         lane.push("light", Work { client: client(1, 2, None, ""), ..work(Kind::New, 0) });
         assert_eq!(lane.serve(1), ["light"]);
+    }
+}
+
+#[test]
+fn disk_window_follows_the_depth_of_the_disk() {
+    for depth in [4, 100] {
+        let mut controller = Controller::<()>::new(LIMITS);
+        controller.tick(ms(0), Load { disk_depth: Some(depth), ..Load::default() });
+
+        let read = work(Kind::New, 0);
+        let admitted = (0..1000).map_while(|_| controller.try_admit(Lane::Disk, &read)).count();
+        assert_eq!(admitted as u64, depth);
+        assert!(controller.try_admit(Lane::Read, &read).is_some(), "cached reads go on");
     }
 }
 

@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use types::marks::mutant;
 
-use super::{Kind, Lane, State, Work};
+use super::{COST_BYTES, Kind, Lane, State, Work};
 
 /// The window of writes after an idle period.
 pub(super) const INITIAL: u64 = 128;
+
+/// The window of disk reads until the driver reports the disk's depth.
+pub(super) const INITIAL_DISK: u64 = 32;
 
 /// The smallest window of writes. Fewer writes would share too few fsyncs and messages.
 const MIN: u64 = 80;
@@ -42,7 +45,7 @@ const THROUGHPUT_PERIOD: Duration = Duration::from_millis(300);
 /// a region without a quorum or a client that reads no responses cannot fill the window.
 const GENERATION: Duration = Duration::from_secs(1);
 
-/// The recent load of a store's write path.
+/// The recent load of a store's write path and disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Load {
     /// The time in which the Raft thread and the apply thread had work, summed over both.
@@ -51,6 +54,12 @@ pub struct Load {
     pub fsync: Duration,
     /// Whether another store has light clients, whose writes this store replicates.
     pub has_light_clients: bool,
+    /// The number of reads that the disk serves in parallel, if it is known.
+    pub disk_depth: Option<u64>,
+    /// The bytes that the disk writes without delaying other I/O, if the Raft log's writes are large.
+    pub burst_bytes: Option<u64>,
+    /// Whether flushes are falling behind. The engine would soon delay the writes of all clients.
+    pub is_flush_behind: bool,
 }
 
 /// A request's part of a window. The driver must release it.
@@ -134,9 +143,14 @@ impl Window {
         }
     }
 
-    /// Returns whether a light client's write may exceed the window. A read's cost is not known yet.
+    /// Returns whether a light client's request may exceed the window. A read in the read pool may
+    /// not, because its cost is not known yet.
     pub(super) fn has_reserve(&self) -> bool {
-        self.lane == Lane::Write && self.in_flight() < 2 * self.size + INITIAL
+        match self.lane {
+            Lane::Write => self.in_flight() < 2 * self.size + INITIAL,
+            Lane::Disk => self.in_flight() < 2 * self.size,
+            Lane::Read | Lane::LongRead => false,
+        }
     }
 
     /// Returns whether the smallest window would be full.
@@ -212,6 +226,12 @@ impl Window {
             self.size
         };
         self.size = size.max(needed).max(size_min);
+        if (load.has_light_clients || load.is_flush_behind)
+            && let Some(bytes) = load.burst_bytes
+        {
+            // Large writes fill the disk rather than the threads, and lengthen every fsync.
+            self.size = self.size.min(bytes / COST_BYTES).max(size_min);
+        }
 
         if now >= self.generation_end {
             self.generation += 1;
@@ -219,6 +239,11 @@ impl Window {
             self.in_flight = [0, self.in_flight[0]];
             self.background = [0, self.background[0]];
         }
+    }
+
+    pub(super) fn resize(&mut self, size: u64) {
+        assert!(size > 0, "an empty window admits nothing");
+        self.size = size;
     }
 
     /// Forgets the last period of load.

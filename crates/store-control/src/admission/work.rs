@@ -52,11 +52,13 @@ pub enum Lane {
     Read,
     /// The read pool, for reads that have used up their first time slice.
     LongRead,
+    /// The disk, for short reads that have missed the caches. A grant lasts until the read ends.
+    Disk,
 }
 
 impl Lane {
     /// All lanes, in the order of their discriminants.
-    pub const ALL: [Lane; 3] = [Lane::Write, Lane::Read, Lane::LongRead];
+    pub const ALL: [Lane; 4] = [Lane::Write, Lane::Read, Lane::LongRead, Lane::Disk];
 }
 
 /// What a request does for its client.

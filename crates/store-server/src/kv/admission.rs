@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use engine::Pacer;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::{admission::memory_quota::Connection, monitoring::metrics};
 use runtime::{Clock, wait::Wait};
@@ -28,6 +29,9 @@ use types::{
 /// The cost of one step of a background job, which handles a batch of keys.
 const BACKGROUND_STEP_COST: u64 = 32;
 
+/// From this size on, the duration of an fsync depends on the disk's bandwidth.
+const LARGE_FSYNC_BYTES: u64 = 32 << 10;
+
 tokio::task_local! {
     /// The request that is being polled. Reads deep inside a handler queue on its behalf.
     pub(crate) static WORK: Work;
@@ -42,6 +46,8 @@ pub(crate) struct Admission(Arc<Shared>);
 
 struct Shared {
     clock: Arc<dyn Clock>,
+    /// The largest window of disk reads.
+    disk_threads: u64,
     state: Mutex<State>,
     activated: Notify,
     /// Whether the controller gets ticks. Otherwise short reads need not take its lock.
@@ -65,11 +71,12 @@ pub(crate) struct Ticket {
 }
 
 impl Admission {
-    pub(crate) fn new(limits: Limits, clock: Arc<dyn Clock>) -> Admission {
+    pub(crate) fn new(limits: Limits, disk_threads: u64, clock: Arc<dyn Clock>) -> Admission {
         let state =
             State { controller: Controller::new(limits), is_dispatching: Default::default() };
         Admission(Arc::new(Shared {
             clock,
+            disk_threads,
             state: Mutex::new(state),
             activated: Notify::new(),
             is_ticking: false.into(),
@@ -80,7 +87,7 @@ impl Admission {
     #[cfg(test)]
     pub(crate) fn for_test(clock: Arc<dyn Clock>) -> Admission {
         let limits = Limits { write_queue_bytes: 1 << 30, read_queue_len: 100, read_threads: 2 };
-        Admission::new(limits, clock)
+        Admission::new(limits, 32, clock)
     }
 
     /// Describes work of the current connection, or of the store itself, that starts now.
@@ -175,7 +182,7 @@ impl Admission {
     }
 
     /// Ticks the controller while it is active. Never returns.
-    pub(crate) async fn keep_ticking(&self, storage: &Storage) {
+    pub(crate) async fn keep_ticking(&self, storage: &Storage, pacer: Option<&Pacer>) {
         loop {
             self.0.activated.notified().await;
             self.0.is_ticking.store(true, Ordering::Relaxed);
@@ -184,7 +191,14 @@ impl Admission {
 
             while self.0.state.lock().controller.is_active() {
                 let now = self.0.clock.monotonic();
-                let load = meter.measure(storage, now);
+                let mut load = meter.measure(storage, now);
+                let depth = pacer.map_or(u64::MAX, |pacer| pacer.statistics()[0].depth);
+                load.disk_depth = Some(depth.min(self.0.disk_threads));
+                load.burst_bytes = pacer
+                    .filter(|_| meter.fsync_bytes >= LARGE_FSYNC_BYTES)
+                    .map(Pacer::burst_bytes);
+                load.is_flush_behind = pacer.is_some_and(Pacer::is_behind);
+
                 self.0.state.lock().controller.tick(now, load);
                 for lane in Lane::ALL {
                     self.dispatch(self.0.state.lock(), lane);
@@ -281,6 +295,7 @@ struct LoadMeter {
     last: storage::Statistics,
     apply_percent: u64,
     fsync: Duration,
+    fsync_bytes: u64,
 }
 
 impl LoadMeter {
@@ -290,6 +305,7 @@ impl LoadMeter {
             last: storage.statistics(),
             apply_percent: 0,
             fsync: Duration::ZERO,
+            fsync_bytes: 0,
         }
     }
 
@@ -305,11 +321,14 @@ impl LoadMeter {
         let sync_micros = after.sync_micros.sum - before.sync_micros.sum;
         if let Some(micros) = sync_micros.checked_div(after.syncs - before.syncs) {
             self.fsync = (3 * self.fsync + Duration::from_micros(micros)) / 4;
+            let bytes = (after.bytes - before.bytes) / (after.syncs - before.syncs);
+            self.fsync_bytes = (3 * self.fsync_bytes + bytes) / 4;
         }
         Load {
             busy_percent: storage.raft().busy_percent() + self.apply_percent,
             fsync: self.fsync,
             has_light_clients: storage.raft().health().others_have_light_clients,
+            ..Load::default()
         }
     }
 }

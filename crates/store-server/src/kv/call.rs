@@ -137,7 +137,7 @@ impl KvService {
         self.latency().timed(call.method, call.work.region, response).await
     }
 
-    /// Admits a write. A read queues later, and only if it needs the read pool.
+    /// Admits a write. A read queues later, and only if it needs the read pool or the disk.
     async fn admit(&self, call: &Call, work: &Work) -> Result<(Option<Ticket>, FenceGuard), Error> {
         // The handler only redirects a misrouted request, so it needs no place in the queue.
         let admission = self.reads().admission();
@@ -165,7 +165,7 @@ impl KvService {
         }
         match call.lane {
             Lane::Write => admission.admit_write(work).await.map(Some),
-            Lane::Read | Lane::LongRead => Ok(None),
+            Lane::Read | Lane::LongRead | Lane::Disk => Ok(None),
         }
     }
 

@@ -20,6 +20,7 @@ use std::{cell::Cell, num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
 use coprocessor::{Budget, Direction, Page, Source};
 use engine::Snapshot;
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use proto::{
     coprocessor::{Request, Response, StoreBatchTask, StoreBatchTaskResponse},
@@ -51,6 +52,8 @@ const CHECKSUM: i64 = 105;
 
 /// The maximum number of batched tasks that one request executes. TiDB sends 4 by default.
 const TASKS_MAX: usize = 64;
+/// The number of batched tasks that may wait for the disk together.
+const COLD_TASKS_MAX: usize = 8;
 /// No further batched task starts once the responses have this many bytes. A task that waits for
 /// memory keeps the earlier responses in memory, so they must be small relative to the quota.
 const TASK_BYTES_MAX: usize = 1 << 20;
@@ -190,6 +193,7 @@ impl KvService {
         ranges: Vec<proto::coprocessor::KeyRange>,
         tasks: Vec<StoreBatchTask>,
     ) -> Response {
+        let cold_reads = self.reads().statistics().cold;
         let mut response = self.run_job(Some(context.clone()), job.clone(), ranges).await;
         if response.region_error.is_some() || !response.other_error.is_empty() {
             return response;
@@ -201,16 +205,22 @@ impl KvService {
             *page_rows = None;
         }
 
-        let mut bytes = response.data.len();
-        for task in tasks.into_iter().take(TASKS_MAX) {
-            if bytes >= TASK_BYTES_MAX {
-                break;
-            }
-
+        let is_cold = self.reads().statistics().cold > cold_reads;
+        let start = |task| {
             let StoreBatchTask { region_id, region_epoch, peer, ranges, task_id, .. } = task;
             let context = Context { region_id, region_epoch, peer, ..context.clone() };
+            let response = self.run_job(Some(context), job.clone(), ranges);
+            async move { (task_id, response.await) }
+        };
+        let tasks = stream::iter(tasks).take(TASKS_MAX).map(start);
+        let mut finished = tasks.buffer_unordered(if is_cold { COLD_TASKS_MAX } else { 1 });
+
+        let mut bytes = response.data.len();
+        while bytes < TASK_BYTES_MAX
+            && let Some((task_id, task_response)) = finished.next().await
+        {
             let Response { data, region_error, locked, other_error, exec_details_v2, .. } =
-                self.run_job(Some(context), job.clone(), ranges).await;
+                task_response;
             bytes += data.len();
             response.batch_responses.push(StoreBatchTaskResponse {
                 data,
@@ -519,6 +529,28 @@ impl Source for Rows<'_> {
         } else {
             Ok(None)
         }
+    }
+
+    fn prefetch_len(&self) -> usize {
+        if engine::should_prefetch() { engine::PREFETCH_LOOKUPS } else { 0 }
+    }
+
+    fn prefetch(
+        &self,
+        ranges: &[KeyRange],
+        direction: Direction,
+        is_point: &dyn Fn(&KeyRange) -> bool,
+    ) {
+        // A cursor reads its first records when it is created.
+        let options = CursorOptions { reverse: direction == Direction::Reverse, key_only: true };
+        engine::prefetch(ranges, |range| {
+            let keys = self.region_range.intersect(&prefixed(&self.keyspace, range));
+            if is_point(range) && !keys.is_empty() {
+                self.read.find(self.snapshot, &keys.start).map(drop)
+            } else {
+                self.read.cursor(self.snapshot, &keys, options).map(drop)
+            }
+        });
     }
 
     fn commit_ts(&mut self, key: &[u8]) -> coprocessor::Result<u64> {

@@ -228,7 +228,8 @@ impl Timer<'_> {
 
         if let Some((wait, time)) = waited {
             self.trace.add_wait(wait, time);
-            self.trace.count_as_work(wait, notes.work);
+            self.trace.count_as_work(wait, notes.work + notes.disk);
+            self.trace.add_wait(Wait::Disk, notes.disk);
         }
         if !is_complete {
             self.waiting = Some((notes.wait, self.latency.now()));
@@ -387,7 +388,7 @@ mod tests {
             Wait::Latch.on(pending(2)).await;
             pending(1).await;
             Wait::ReadPool.on(pending(5)).await;
-            wait::note_work(2 * SECOND);
+            wait::note_work(2 * SECOND, Duration::ZERO);
             RawGetResponse::default()
         });
         let mut timed = latency.timed(KvMethod::RawGet, 7, request);

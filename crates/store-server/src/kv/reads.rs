@@ -6,6 +6,9 @@
 //! inline with a small budget. A read that exhausts the budget restarts in the pool. A read that is
 //! known to exceed the budget starts in the pool.
 //!
+//! An inline read only uses data in memory. After a cache miss, it restarts in the pool as a cold
+//! job, which keeps a small budget and takes no CPU slot.
+//!
 //! The size of a response is not known in advance either. All responses share one [`MemoryQuota`].
 //! A read that cannot reserve enough memory releases its reservation, waits for a larger
 //! reservation and restarts.
@@ -13,21 +16,17 @@
 //! Admission control decides the order in which reads enter the pool. A read in the pool is aborted
 //! when the client cancels the request or the deadline passes.
 
-use std::{
-    any::Any,
-    pin::pin,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{any::Any, pin::pin, sync::Arc, time::Duration};
 
 use engine::Meter;
+use futures_util::future::BoxFuture;
 use rpc::admission::memory_quota::{self, MemoryQuota, Reservation, SharedReservation};
 use runtime::{
-    Clock, Pool,
+    Clock, Pool, blocking,
     pool::{Length, Permit, Statistics},
     wait::{self, Wait},
 };
-use storage::Error;
+use storage::{DiskJob, DiskThreads, Error};
 use store_control::admission::{Kind, Lane, Rejection, Work};
 use tokio::sync::oneshot;
 use types::{RegionError, catalogue::Subcode, limits};
@@ -40,6 +39,12 @@ use super::{
 /// The number of cursor steps between checks for cancellation and timeout. This many steps take
 /// about 250 µs.
 const STEPS_PER_CHECK: u64 = 1024;
+
+/// The budget of a cold read, in cursor steps. It covers every batch that starts inline.
+const COLD_STEPS: u64 = 4 * limits::READ_STEPS_INLINE;
+
+/// A wait for the disk counts as this much work towards its client's share.
+const DISK_WAIT_COST: Duration = Duration::from_micros(200);
 
 /// Responses of at least this many bytes are sent from the large-request pool, so that they do not
 /// delay other requests.
@@ -84,58 +89,6 @@ impl ReadBudget<'_> {
     }
 }
 
-/// Decides whether a read in the pool may continue.
-#[derive(Clone, Debug)]
-struct PoolReadControl {
-    permit: Arc<Permit>,
-    client: Weak<()>,
-    clock: Arc<dyn Clock>,
-    deadline: Duration,
-}
-
-impl PoolReadControl {
-    /// Runs `read` on this thread of the pool. Returns its outcome and its duration.
-    fn run(
-        &self,
-        mut read: PoolRead,
-        reservation: &SharedReservation,
-        timeout: Duration,
-    ) -> (PoolOutcome, Duration) {
-        let control = self.clone();
-        let refill = move || if control.may_continue() { STEPS_PER_CHECK } else { 0 };
-        let meter = Meter::refillable(refill, reservation.grow_fn());
-        let may_continue = || self.may_continue();
-
-        let start = self.clock.monotonic();
-        let result = read(&ReadBudget { meter: &meter, may_continue: &may_continue, reservation });
-        let work_time = self.clock.monotonic().saturating_sub(start);
-
-        let outcome = if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
-            PoolOutcome::Done(result)
-        } else if self.is_timed_out() {
-            PoolOutcome::Done(Err(timeout_error(timeout)))
-        } else if reservation.denied_bytes().is_some() {
-            PoolOutcome::OutOfQuota(read)
-        } else {
-            PoolOutcome::Preempted(read)
-        };
-        (outcome, work_time)
-    }
-
-    fn may_continue(&self) -> bool {
-        !self.is_cancelled() && !self.is_timed_out() && self.permit.may_continue()
-    }
-
-    /// Returns true if the client is no longer waiting for the response.
-    fn is_cancelled(&self) -> bool {
-        self.client.strong_count() == 0
-    }
-
-    fn is_timed_out(&self) -> bool {
-        self.clock.monotonic() >= self.deadline
-    }
-}
-
 /// A read in the pool. Its types are erased, so that the pool's code is compiled only once.
 /// The two allocations cost little beside the switch of threads.
 type PoolRead = Box<dyn FnMut(&ReadBudget<'_>) -> Result<PoolValue, Error> + Send>;
@@ -150,7 +103,8 @@ enum PoolOutcome {
     /// The read could not grow its memory reservation. Contains the read's closure, so that the
     /// caller can restart the read.
     OutOfQuota(PoolRead),
-    /// The read used up its time slice while the pool was running too many long reads.
+    /// The read used up the budget of a cold read, or its time slice while the pool was running too
+    /// many long reads.
     Preempted(PoolRead),
 }
 
@@ -222,9 +176,11 @@ impl Reads {
         }
 
         let (found, reservation) = match result {
-            Err(Error::Engine(engine::Error::Interrupted)) => {
+            Err(error @ Error::Engine(engine::Error::Interrupted | engine::Error::NotInMemory)) => {
+                let length = if error.is_cache_miss() { Length::Cold } else { Length::Unknown };
                 let read: PoolRead = Box::new(move |budget| Ok(Box::new(read(budget)?)));
-                let (found, reservation) = self.run_in_pool(timeout, reservation, read).await?;
+                let (found, reservation) =
+                    self.run_in_pool(length, timeout, reservation, read).await?;
                 (
                     *found.downcast::<T>().expect("the pool should return the read's result"),
                     reservation,
@@ -243,18 +199,24 @@ impl Reads {
         let deadline = self.clock.monotonic() + limits::READ_TIME_INLINE;
         let meter = Meter::bounded(limits::READ_STEPS_INLINE, reservation.grow_fn());
         let may_continue = || self.clock.monotonic() < deadline;
-        read(&ReadBudget { meter: &meter, may_continue: &may_continue, reservation });
+        let budget = ReadBudget { meter: &meter, may_continue: &may_continue, reservation };
+        blocking::in_memory(|| read(&budget));
     }
 
     /// Runs `read` in the pool, and restarts it with more memory each time that it runs out.
     async fn run_in_pool(
         &self,
+        mut length: Length,
         timeout: Duration,
         mut reservation: SharedReservation,
         mut read: PoolRead,
     ) -> Result<(PoolValue, Reservation), Error> {
         let deadline = self.deadline_after(timeout);
-        let mut length = Length::Unknown;
+        if self.current_work().kind == Kind::Background {
+            // The pacer can delay such a read for long, so it must not take the place of a cold one.
+            length = Length::Unknown;
+        }
+
         loop {
             if let Some(bytes) = reservation.denied_bytes() {
                 // Release the reservation before waiting, so that waiting reads cannot block each
@@ -270,7 +232,7 @@ impl Reads {
                 PoolOutcome::OutOfQuota(returned_read) => read = returned_read,
                 PoolOutcome::Preempted(returned_read) => {
                     read = returned_read;
-                    length = Length::Long;
+                    length = if length == Length::Cold { Length::Unknown } else { Length::Long };
                 }
             }
         }
@@ -302,41 +264,96 @@ impl Reads {
         length: Length,
         timeout: Duration,
         reservation: &SharedReservation,
-        read: PoolRead,
+        mut read: PoolRead,
     ) -> Result<PoolOutcome, Error> {
+        let reservation = reservation.clone();
+        let attempt = move |permit: &Arc<Permit>| {
+            let meter = if length == Length::Cold {
+                Meter::bounded(COLD_STEPS, reservation.grow_fn())
+            } else {
+                let permit = Arc::clone(permit);
+                let refill = move || if permit.may_continue() { STEPS_PER_CHECK } else { 0 };
+                Meter::refillable(refill, reservation.grow_fn())
+            };
+
+            let may_continue = || permit.may_continue();
+            let result = read(&ReadBudget {
+                meter: &meter,
+                may_continue: &may_continue,
+                reservation: &reservation,
+            });
+            if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
+                PoolOutcome::Done(result)
+            } else if reservation.denied_bytes().is_some() {
+                PoolOutcome::OutOfQuota(read)
+            } else {
+                PoolOutcome::Preempted(read)
+            }
+        };
+
+        let (outcome, elapsed) = self.submit(length, self.current_work(), timeout, attempt).await?;
+        if elapsed >= timeout && !matches!(outcome, PoolOutcome::Done(_)) {
+            return Err(timeout_error(timeout));
+        }
+        Ok(outcome)
+    }
+
+    /// Runs `job` in the pool once it is admitted. Returns its result and its duration.
+    async fn submit<T: Send + 'static>(
+        &self,
+        length: Length,
+        work: Work,
+        timeout: Duration,
+        job: impl FnOnce(&Arc<Permit>) -> T + Send + 'static,
+    ) -> Result<(T, Duration), Error> {
         // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
         // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
         let client = Arc::downgrade(&client_alive);
 
-        let lane = if length == Length::Long { Lane::LongRead } else { Lane::Read };
-        let work = self.current_work();
-        let pool = self.pool.clone();
         let clock = Arc::clone(&self.clock);
-        let reservation = reservation.clone();
+        let timed_job = move |permit: &Arc<Permit>| {
+            // A timeout is a final error, so the wait behind other clients must not count.
+            let start = clock.monotonic();
+            let timer = Arc::clone(&clock);
+            permit.cancel_if(move || {
+                client.strong_count() == 0 || timer.monotonic() - start >= timeout
+            });
+
+            let result = match work.kind {
+                Kind::Background => blocking::in_background(|| job(permit)),
+                _ => job(permit),
+            };
+            (result, clock.monotonic() - start, Arc::clone(permit))
+        };
+
+        let (lane, wait) = match length {
+            Length::Unknown => (Lane::Read, Wait::ReadPool),
+            Length::Long => (Lane::LongRead, Wait::ReadPool),
+            Length::Cold => (Lane::Disk, Wait::Disk),
+        };
 
         // Sending fails if the request has been cancelled, and the outcome is then discarded.
+        let pool = self.pool.clone();
         let (result_tx, result_rx) = oneshot::channel();
-        let submit = move |ticket: Result<_, Rejection>| match ticket {
+        let start_job = move |ticket: Result<_, Rejection>| match ticket {
             Err(rejection) => drop(result_tx.send(Err(Error::from(rejection)))),
+            Ok(_) if result_tx.is_closed() => {}
             Ok(ticket) => pool.run(length, work.arrival, move |permit| {
-                drop(ticket);
-
-                // A timeout is a final error, so the wait behind other clients must not count.
-                let deadline = clock.monotonic() + timeout;
-                let control =
-                    PoolReadControl { permit: Arc::clone(permit), client, clock, deadline };
-                drop(result_tx.send(Ok(control.run(read, &reservation, timeout))));
+                let _ticket = (lane == Lane::Disk).then_some(ticket);
+                drop(result_tx.send(Ok(timed_job(permit))));
             }),
         };
-        self.admission.submit(lane, work, Box::new(submit));
+        self.admission.submit(lane, work, Box::new(start_job));
 
-        let result = Wait::ReadPool.on(result_rx).await;
+        let result = wait.on(result_rx).await;
         drop(client_alive);
-        let (outcome, work_time) = result.map_err(|_| self.dropped_error())??;
-        wait::note_work(work_time);
-        self.admission.charge(lane, &work, work_time);
-        Ok(outcome)
+        let (result, elapsed, permit) = result.map_err(|_| self.dropped_error())??;
+
+        let work_time = elapsed.saturating_sub(permit.disk_time());
+        wait::note_work(work_time, permit.disk_time());
+        self.admission.charge(lane, &work, work_time + DISK_WAIT_COST * permit.disk_waits());
+        Ok((result, elapsed))
     }
 
     /// Describes a read that starts to wait for the pool now. Its cost is charged afterwards.
@@ -354,6 +371,20 @@ impl Reads {
 
         let reason = "read pool: the store is stopping".to_owned();
         RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }.into()
+    }
+}
+
+impl DiskThreads for Reads {
+    fn run(&self, job: DiskJob) -> BoxFuture<'_, Result<(), Error>> {
+        // The command may hold latches for which clients wait, so it is never background work. It
+        // has been admitted, so it must not fail fast either: an earlier attempt may have committed.
+        let mut work = self.current_work();
+        if matches!(work.kind, Kind::New | Kind::Background) {
+            work.kind = Kind::Patient;
+        }
+        Box::pin(async move {
+            self.submit(Length::Cold, work, Duration::MAX, |_| job()).await.map(drop)
+        })
     }
 }
 

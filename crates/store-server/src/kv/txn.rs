@@ -36,7 +36,7 @@ use rpc::{
     admission::memory_quota::{self, Reservation},
     convert::{self, context},
 };
-use runtime::offload;
+use runtime::{blocking, offload};
 use storage::{ReadTarget, TxnWrite, sample_batch};
 use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
@@ -123,14 +123,17 @@ impl KvService {
         let read = convert_txn::read(request.context.as_ref(), request.version);
         let key = &request.key;
         let target = ReadTarget::Keys(std::slice::from_ref(key));
-        let result = self
-            .storage()
-            .txn_read(&context, target, &read, |read, snapshot, _| read.find(snapshot, key));
-        let mut found = self.await_split_reports(pin!(result)).await?;
+        let result = self.storage().txn_read(&context, target, &read, |read, snapshot, _| {
+            blocking::in_memory(|| read.find(snapshot, key))
+        });
+        let mut found = match self.await_split_reports(pin!(result)).await {
+            Err(error) if error.is_cache_miss() => return self.find_value_waiting(request).await,
+            found => found?,
+        };
 
         if let Ok(Some((_, value))) = &mut found {
             let Some(charged) = self.charge_memory(std::mem::take(value)) else {
-                return self.find_value_waiting_for_memory(request).await;
+                return self.find_value_waiting(request).await;
             };
             *value = charged;
             offload_if_large(value.len()).await;
@@ -138,8 +141,8 @@ impl KvService {
         Ok(found)
     }
 
-    /// Reads a value again after it did not fit in the memory quota. Waits until it fits.
-    async fn find_value_waiting_for_memory(
+    /// Reads a value again, and waits for the disk or the memory quota.
+    async fn find_value_waiting(
         &self,
         request: &GetRequest,
     ) -> TxnResult<Option<(TimeStamp, Bytes)>> {

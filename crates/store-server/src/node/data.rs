@@ -170,7 +170,7 @@ fn fs_with_sync_policy(config: &Config, process: &Process) -> Arc<dyn Fs> {
             SyncPolicy::Delay(delay)
         }
     };
-    Arc::new(SyncedFs { fs: process.fs.clone(), policy })
+    Arc::new(SyncedFs { fs: process.fs.clone(), policy, read_delay: Duration::ZERO })
 }
 
 /// Returns the state of the cluster that store `nth` is about to join. If the cluster has no API
@@ -276,7 +276,16 @@ async fn open_engine(
         disk.hold_released_space();
     }
     // The process's file system waits for a descriptor, but the engine can close an SST instead.
-    let engine_fs = disk.wrap(Arc::new(RealFs));
+    let mut engine_fs = disk.wrap(Arc::new(RealFs));
+    let delay = config.storage.test_read_delay;
+    if !delay.is_zero() {
+        tracing::warn!(?delay, "SST reads are artificially delayed by storage.test-read-delay");
+        engine_fs = Arc::new(SyncedFs {
+            fs: engine_fs,
+            policy: SyncPolicy::Delay(Duration::ZERO),
+            read_delay: delay,
+        });
+    }
 
     // Opening the engine can take seconds, because it may have to replay a WAL.
     let fs = disk.wrap(process.fs.clone());
@@ -376,6 +385,7 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         memtable_bytes,
         sst_bytes: resources.sst.0,
         compression,
+        nowait_reads: config.storage.nowait_reads,
         open_files: open_files.try_into().unwrap_or(u16::MAX),
         worker_threads: resources.compaction_threads,
         // Buffered writes are lost in a crash, which is safe because they are replayed from the

@@ -6,6 +6,8 @@
 //!
 //! With `raftstore.test-sync-delay`, each fsync is delayed to simulate a slower disk. Benchmarks
 //! use this setting to show how their results depend on disk latency.
+//!
+//! The engine uses the same wrapper for `storage.test-read-delay` (`slow_reads.rs`).
 
 use std::{
     io,
@@ -18,6 +20,8 @@ use runtime::{
     Fs,
     fs::{File, FileLock},
 };
+
+use super::slow_reads::SlowFile;
 
 /// How an fsync is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +51,8 @@ impl SyncPolicy {
 pub(crate) struct SyncedFs {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) policy: SyncPolicy,
+    /// The latency of files that are opened for reading.
+    pub(crate) read_delay: Duration,
 }
 
 impl Fs for SyncedFs {
@@ -56,6 +62,15 @@ impl Fs for SyncedFs {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         Ok(Arc::new(SyncedFile { file: self.fs.open(path)?, policy: self.policy }))
+    }
+
+    fn open_existing(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let file = self.fs.open_existing(path)?;
+        Ok(if self.read_delay.is_zero() {
+            file
+        } else {
+            Arc::new(SlowFile::new(file, self.read_delay))
+        })
     }
 
     fn space(&self, path: &Path) -> (u64, u64) {
@@ -136,7 +151,7 @@ mod tests {
             (SyncPolicy::Skip, Duration::ZERO),
             (SyncPolicy::Delay(Duration::from_millis(20)), Duration::from_millis(40)),
         ] {
-            let fs = SyncedFs { fs: Arc::new(disk.clone()), policy };
+            let fs = SyncedFs { fs: Arc::new(disk.clone()), policy, read_delay: Duration::ZERO };
             let start = clock.monotonic();
             let file = fs.open(path).unwrap();
             file.write_all_at(b"x", 0).unwrap();

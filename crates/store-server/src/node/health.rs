@@ -105,10 +105,11 @@ pub(super) struct HealthWatcher {
 impl HealthWatcher {
     /// Runs until the process drains.
     pub(super) async fn run(self) {
+        let pacer = self.engine.pacer().map(Arc::as_ref);
         let watch = async {
             tokio::select! {
                 () = self.keep_sampling() => {}
-                () = self.health.admission.keep_ticking(&self.storage) => {}
+                () = self.health.admission.keep_ticking(&self.storage, pacer) => {}
                 () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
                 () = listen::until_draining(self.process.phase()) => {}

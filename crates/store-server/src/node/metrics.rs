@@ -239,8 +239,38 @@ impl Collector for StoreMetrics {
             self.storage.log_disk_bytes() as f64,
         )?;
 
+        let help = "Elections that followers started because they had not heard from a leader";
+        counter(e, "tinykv_raft_elections", help, self.storage.raft().health().elections)?;
+
+        if let Some(pacer) = self.engine.pacer() {
+            encode_disk(e, pacer)?;
+        }
         encode_engine(e, &*self.engine)
     }
+}
+
+fn encode_disk(e: &mut DescriptorEncoder<'_>, pacer: &engine::Pacer) -> fmt::Result {
+    let [requests, background] = pacer.statistics();
+    for (name, owner, io) in
+        [("disk", "requests", requests), ("disk_background", "background work", background)]
+    {
+        let help = format!("Latency of the SST reads of {owner} that missed the page cache");
+        let reads = [(Vec::new(), &io.read_micros)].into_iter();
+        histograms(e, &format!("tinykv_{name}_read_seconds"), &help, Scale::Micros, reads)?;
+
+        let help = format!("Bytes of SSTs that {owner} read from disk");
+        counter(e, &format!("tinykv_{name}_read_bytes"), &help, io.read_bytes)?;
+        let help = format!("Time for which the pacer delayed the I/O of {owner}");
+        counter(
+            e,
+            &format!("tinykv_{name}_paced_milliseconds"),
+            &help,
+            io.paced.as_millis() as u64,
+        )?;
+        let help = format!("Random reads, or units of 64 KiB, that {owner} may have in flight");
+        gauge(e, &format!("tinykv_{name}_queue_depth"), &help, None, io.depth as f64)?;
+    }
+    Ok(())
 }
 
 fn encode_feeds(e: &mut DescriptorEncoder<'_>, feeds: storage::FeedStatistics) -> fmt::Result {
@@ -375,8 +405,15 @@ impl Collector for ReadMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let e = &mut encoder;
         let pool = self.0.statistics();
-        let [short, long] =
-            [Lane::Read, Lane::LongRead].map(|it| self.0.admission().statistics(it));
+        let [short, long, disk] =
+            [Lane::Read, Lane::LongRead, Lane::Disk].map(|it| self.0.admission().statistics(it));
+        let help = "Short reads and commands that missed the caches and moved to the read pool";
+        counter(e, "tinykv_read_pool_cold", help, pool.cold)?;
+        let help = "Cold reads and commands that wait for admission because the disk is saturated";
+        gauge(e, "tinykv_disk_waiting", help, None, disk.waiting as f64)?;
+        let help = "Threads that the read pool failed to start";
+        counter(e, "tinykv_read_pool_spawn_failures", help, pool.spawn_failures)?;
+
         let waiting = pool.waiting + (short.waiting + long.waiting) as usize;
         gauge(
             e,
@@ -388,7 +425,7 @@ impl Collector for ReadMetrics {
         gauge(
             e,
             "tikv_unified_read_pool_thread_count",
-            "Number of threads in the read pool",
+            "Number of reads that may use a CPU in the read pool at once",
             None,
             pool.threads as f64,
         )?;
@@ -418,7 +455,7 @@ impl Collector for ReadMetrics {
             e,
             "tinykv_read_pool_refused",
             "Reads rejected because the store was overloaded",
-            short.rejected + long.rejected,
+            short.rejected + long.rejected + disk.rejected,
         )?;
 
         let cache = self.0.cache_validator();

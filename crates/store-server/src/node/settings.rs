@@ -24,7 +24,8 @@ pub(super) fn read_pool(
 ) -> Result<Reads, StartError> {
     let clock = process.clock.clone();
     let threads = config.readpool.threads(Machine::processors());
-    let pool = Pool::start("read-pool", threads, clock.clone()).map_err(|error| {
+    let disk_threads = config.memory.disk_threads();
+    let pool = Pool::start("read-pool", threads, disk_threads, clock.clone()).map_err(|error| {
         StartError::new(Code::DiskIo, format!("cannot start read pool threads: {error}"))
     })?;
     let memory = process.response_quota.clone();
@@ -45,7 +46,7 @@ pub(super) fn admission(config: &Config, process: &Process) -> Admission {
         read_queue_len: threads.saturating_mul(config.readpool.max_tasks_per_worker) as u64,
         read_threads: threads as u64,
     };
-    Admission::new(limits, process.clock.clone())
+    Admission::new(limits, config.memory.disk_threads() as u64, process.clock.clone())
 }
 
 /// Builds the raftstore configuration.

@@ -88,7 +88,7 @@ impl SteppedStore {
 
         let ticked = kv.clone();
         tokio::spawn(async move {
-            ticked.reads().admission().keep_ticking(ticked.storage()).await;
+            ticked.reads().admission().keep_ticking(ticked.storage(), None).await;
         });
         Ok(SteppedStore { transport, step, kv })
     }

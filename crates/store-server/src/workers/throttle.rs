@@ -103,6 +103,7 @@ pub(crate) async fn scanning<T>(future: impl Future<Output = T>) -> T {
 /// Moves this thread's other tasks to another thread during `work`, if the runtime can do that.
 /// Unlike a spawned job, `work` cannot keep the store open after its task has been stopped.
 pub(crate) fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
+    let work = || runtime::blocking::allow(work);
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),

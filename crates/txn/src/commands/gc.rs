@@ -39,6 +39,12 @@ impl Command for Gc {
         Some(self.safe_point)
     }
 
+    fn touch(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<()> {
+        let versions = crate::Key::new(key.clone()).versions();
+        snapshot.iter(engine::ColumnFamily::Write, &versions)?.seek_to_first()?;
+        Ok(())
+    }
+
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<Vec<Bytes>>> {
         let mut changes = Changes::new();
         let mut remaining = Vec::new();

@@ -172,6 +172,16 @@ impl Command for PessimisticLock {
         super::highest_persisted_ts([self.start_ts, self.for_update_ts, self.min_commit_ts])
     }
 
+    fn touch(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<()> {
+        let key = Key::new(key.clone());
+        let mut reader = Reader::new(snapshot);
+        reader.load_lock(&key)?;
+        if reader.exists(&key, TimeStamp::MAX)? && self.return_values {
+            reader.get(&key, TimeStamp::MAX)?;
+        }
+        Ok(())
+    }
+
     fn run(
         &self,
         snapshot: &dyn Snapshot,

@@ -81,7 +81,7 @@ impl Store {
             let fsync = Duration::from_micros(fsync);
             self.controller.tick(
                 monotonic,
-                Load { busy_percent: self.busy_percent, fsync, has_light_clients: false },
+                Load { busy_percent: self.busy_percent, fsync, ..Load::default() },
             );
         }
         if let Some(clients) = self.controller.overload(monotonic) {

@@ -172,6 +172,7 @@ impl StoreProcess {
             key_mode_pinner: Some(Arc::new(PinKeyMode(options.key_mode()))),
             timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone(), store_id))),
             locks: options.lock_policy(settings_rng),
+            disk_threads: None,
         };
         let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);
@@ -316,6 +317,7 @@ impl StoreProcess {
             Event::LogSync(ticket) => self.on_log_synced(ticket, context),
             Event::EngineSync => self.sync_engine(context),
             Event::RangeJob => self.run_range_job(context),
+            Event::Prefetch(prefetch) => self.run_prefetch(prefetch, context),
             Event::EngineStep => work::step_engine(context),
             Event::Apply => self.apply(context),
             Event::Applied(results) => self.on_applied(results, context),
@@ -465,6 +467,7 @@ impl StoreProcess {
                     context.after(delay, Event::CheckSplit(job).into());
                 }
                 Output::Send(message) => self.send(Box::new(message), context),
+                Output::FetchEntries(fetch) => self.fetch_entries(fetch, context)?,
                 Output::SyncLog => self.sync_log(context)?,
                 Output::SyncEngine => {
                     let flush = exponential(context.rng, context.harness.options.engine_sync);

@@ -7,7 +7,7 @@
 //! The checksum is seeded with the SST's ID and the block's offset, so it also detects an intact
 //! block in the wrong place. In an encrypted SST, an envelope holds everything before the checksum.
 
-use std::{cell::RefCell, io};
+use std::{cell::RefCell, io, ops::Range};
 
 use encryption::{Context, FileKind, KeyId, Keyring};
 use types::Bytes;
@@ -70,6 +70,10 @@ pub(super) struct Handle {
 }
 
 impl Handle {
+    pub(super) fn range(self) -> Range<u64> {
+        self.offset..self.offset + u64::from(self.len)
+    }
+
     /// Returns true if the block has space for a trailer, and lies within a file of `file_bytes`.
     pub(super) fn fits(self, file_bytes: u64) -> bool {
         self.len as usize >= TRAILER_BYTES

@@ -1,20 +1,20 @@
 //! Writes one SST.
 
-use std::{io, sync::Arc};
+use std::io;
 
 use encryption::Keyring;
 use lsm_tree::{ValueType, table::filter::standard_bloom::Builder as Bloom};
-use runtime::File;
 use types::mutant;
 
 use super::{
-    MAGIC,
+    MAGIC, PacedFile,
     block::{Codec, Handle, Identity, Packer},
     filter_hash, filter_shard, sorted,
 };
 use crate::{
     ColumnFamily,
-    lsm::{summary::Summary, table::Entry, writer::WRITEBACK_BYTES},
+    lsm::{summary::Summary, table::Entry},
+    pacer::CHUNK_BYTES_MAX,
 };
 
 /// With this many bits per key, about 1% of the lookups of a missing key read a data block.
@@ -30,7 +30,7 @@ const ZSTD_BLOCK_FACTOR: usize = 4;
 
 /// A writer of one SST.
 pub(in crate::lsm) struct Builder {
-    file: Arc<dyn File>,
+    file: PacedFile,
     cf: ColumnFamily,
     codec: Codec,
     block_bytes: usize,
@@ -77,7 +77,7 @@ impl OpenBlock {
 impl Builder {
     /// Starts an SST in the empty `file`.
     pub(in crate::lsm) fn new(
-        file: Arc<dyn File>,
+        file: PacedFile,
         identity: Identity,
         keyring: &Keyring,
         cf: ColumnFamily,
@@ -115,9 +115,8 @@ impl Builder {
         if self.is_partition_full() {
             self.finish_partition()?;
         }
-        if self.unwritten.len() as u64 >= WRITEBACK_BYTES {
-            self.write()?;
-            self.file.start_writeback()?;
+        if self.unwritten.len() as u64 >= CHUNK_BYTES_MAX {
+            self.file.drain(&mut self.unwritten)?;
         }
         Ok(())
     }
@@ -138,9 +137,9 @@ impl Builder {
         let summary = self.packer.pack(&summary.encode(), Codec::Lz4, &mut self.unwritten)?;
         self.append(&[&Handle::encode(&[first_shard, top_index, summary])[..], MAGIC].concat())?;
 
-        self.write()?;
+        let file = self.file.finish(&mut self.unwritten)?;
         if !mutant!("engine_skips_sst_fsync") {
-            self.file.sync()?;
+            file.sync()?;
         }
         Ok((self.packer.offset, self.data_blocks))
     }
@@ -194,12 +193,5 @@ impl Builder {
     /// Appends an uncompressed block.
     fn append(&mut self, block: &[u8]) -> io::Result<Handle> {
         self.packer.pack(block, Codec::None, &mut self.unwritten)
-    }
-
-    fn write(&mut self) -> io::Result<()> {
-        let offset = self.packer.offset - self.unwritten.len() as u64;
-        self.file.write_all_at(&self.unwritten, offset)?;
-        self.unwritten.clear();
-        Ok(())
     }
 }

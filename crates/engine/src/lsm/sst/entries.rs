@@ -5,21 +5,14 @@ use std::sync::Arc;
 use types::{Bytes, KeyRange};
 
 use super::{
-    Sst,
-    block::Handle,
-    keys_around,
+    Sst, keys_around,
+    readahead::Readahead,
     sorted::{Cursor, SortedBlock},
 };
 use crate::{
     Direction, Error, Result, Visitor,
-    lsm::{
-        caches::BlockCache,
-        table::{Entry, ScanOptions},
-    },
+    lsm::table::{Entry, ScanOptions},
 };
-
-/// The maximum number of bytes to read beyond the requested block.
-const READAHEAD_BYTES_MAX: u64 = 64 << 10;
 
 /// A cursor that starts at one end of a bounded range. It stops reading blocks at the other end,
 /// but returns the rest of the last block.
@@ -110,8 +103,7 @@ impl Entries {
             };
 
             let [data] = self.sst.handles(&target.value)?;
-            let cache = self.options.use_cache.then_some(&self.sst.caches.blocks);
-            match self.readahead.block(&self.sst, cache, data) {
+            match self.readahead.block(&self.sst, data, self.options) {
                 Ok(block) => {
                     self.last_key = target.key.user_key.into();
                     return Ok(Some(block));
@@ -124,10 +116,10 @@ impl Entries {
     fn open_partition(&mut self, partition: &Entry) -> Result<()> {
         self.blocks = None;
         let [index] = self.sst.handles(&partition.value)?;
-        let index = if self.options.use_cache {
+        let index = if self.options.uses_cache() {
             self.sst.cached_index(index)
         } else {
-            self.sst.read_block(index)
+            self.sst.read_block(index, self.options.class)
         };
         let index = match index {
             Ok(index) => SortedBlock::new(index),
@@ -140,6 +132,10 @@ impl Entries {
     /// Reports the block that the index entry `target` points to. The scan continues if the block
     /// only borders on its range.
     fn on_unreadable(&self, target: &Entry, error: Error) -> Result<()> {
+        if matches!(error, Error::NotInMemory) {
+            return Err(error);
+        }
+
         let levels = self.blocks.iter().chain([&self.partitions]);
         let indexes: Vec<_> = levels.map(|targets| targets.cursor.block()).collect();
         let keys = keys_around(&target.key.user_key, &indexes);
@@ -178,52 +174,5 @@ impl Targets {
             }
         }
         None
-    }
-}
-
-/// Saves system calls in a long forward scan, by reading several blocks at once.
-#[derive(Default)]
-struct Readahead {
-    buffer: Vec<u8>,
-    /// The file offset of `buffer`.
-    offset: u64,
-    /// The start and end offsets of the latest sequence of adjacent blocks.
-    streak: std::ops::Range<u64>,
-}
-
-impl Readahead {
-    fn block(&mut self, sst: &Sst, cache: Option<&BlockCache>, handle: Handle) -> Result<Bytes> {
-        let Some(cache) = cache else { return self.read(sst, handle) };
-        cache.get_or_read((sst.identity.id, handle.offset), || self.read(sst, handle))
-    }
-
-    fn read(&mut self, sst: &Sst, handle: Handle) -> Result<Bytes> {
-        let len = u64::from(handle.len);
-        let end = handle.offset + len;
-        if handle.offset != self.streak.end {
-            self.streak.start = handle.offset;
-        }
-        self.streak.end = end;
-
-        let is_buffered =
-            handle.offset >= self.offset && end <= self.offset + self.buffer.len() as u64;
-        if !is_buffered {
-            // Read ahead half as far as the scan has come, so that a short scan wastes little.
-            let ahead = ((handle.offset - self.streak.start) / 2).min(READAHEAD_BYTES_MAX);
-            if ahead < 2 * len {
-                return sst.read_block(handle);
-            }
-            let ahead = ahead.min(sst.file_bytes.saturating_sub(end));
-            self.buffer.resize((len + ahead) as usize, 0);
-            self.offset = handle.offset;
-            if sst.read_at(&mut self.buffer, handle.offset).is_err() {
-                // The fault may be in a later block.
-                self.buffer.clear();
-                return sst.read_block(handle);
-            }
-        }
-
-        let start = (handle.offset - self.offset) as usize;
-        sst.unpack(self.buffer[start..][..handle.len as usize].to_vec(), handle.offset)
     }
 }

@@ -67,7 +67,8 @@ fn read(file: &[u8]) -> Result<()> {
     let fs = SimFs::new();
     fs.replace(Path::new(PATH), file).expect("the simulated disk should work");
     let options = Options { cache_bytes: 0, index_bytes: 1 << 16, ..Options::default() };
-    let caches = Arc::new(Caches::new(Arc::new(fs), &options));
+    let clock = Arc::new(runtime::sim::SimClock::new(std::time::Duration::ZERO));
+    let caches = Arc::new(Caches::new(Arc::new(fs), clock, &options));
     let sst = Arc::new(Sst::new(
         Identity::default(),
         ColumnFamily::Default,

@@ -30,8 +30,9 @@ fn sample(count: u64) -> Vec<Entry> {
 
 fn build(entries: &[Entry], codec: Codec, block_bytes: usize) -> Vec<u8> {
     let fs = SimFs::new();
+    let pacer = crate::Pacer::new(Arc::new(runtime::sim::SimClock::new(std::time::Duration::ZERO)));
     let mut builder = Builder::new(
-        fs.open(Path::new(PATH)).unwrap(),
+        PacedFile::new(fs.open(Path::new(PATH)).unwrap(), pacer.into(), Class::Compaction),
         Identity { id: 1, ..Identity::default() },
         &encryption::Keyring::default(),
         CF,
@@ -52,7 +53,8 @@ fn open(id: u64, file: &[u8]) -> Arc<Sst> {
     let fs = SimFs::new();
     fs.replace(Path::new(PATH), file).unwrap();
     let options = Options { cache_bytes: 0, index_bytes: 1 << 20, ..Options::default() };
-    let caches = Arc::new(Caches::new(Arc::new(fs), &options));
+    let clock = Arc::new(runtime::sim::SimClock::new(std::time::Duration::ZERO));
+    let caches = Arc::new(Caches::new(Arc::new(fs), clock, &options));
     Arc::new(Sst::new(
         Identity { id, ..Identity::default() },
         CF,
@@ -63,7 +65,7 @@ fn open(id: u64, file: &[u8]) -> Arc<Sst> {
 }
 
 /// Reads every block, and asserts that no successful read differs from `entries`.
-fn read_all(sst: &Sst, entries: &[Entry]) -> Result<()> {
+fn read_all(sst: &Arc<Sst>, entries: &[Entry]) -> Result<()> {
     for expected in entries {
         assert!(sst.may_contain(filter_hash(CF, &expected.key.user_key))?);
         let found = sst.get(&expected.key.user_key)?.unwrap();

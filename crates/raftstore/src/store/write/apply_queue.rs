@@ -95,7 +95,13 @@ impl ApplyQueue {
         peer.node.pause_delivery(peer.lifecycle.installing().is_some());
 
         let must_wait = self.is_full(config) || (!is_resumed && !self.waiting.is_empty());
-        if must_wait && peer.node.has_entries_to_deliver() {
+
+        // Fetched entries have had their turn before the fetch.
+        let is_fetched = |index| peer.node.storage().has_fetched(index);
+        if must_wait
+            && peer.node.has_entries_to_deliver()
+            && !peer.node.next_to_deliver().is_some_and(is_fetched)
+        {
             peer.node.pause_delivery(true);
             if self.waiting_set.insert(region_id) {
                 self.waiting.push_back(region_id);

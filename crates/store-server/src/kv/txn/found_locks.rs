@@ -138,7 +138,7 @@ mod tests {
     #[tokio::test]
     async fn scan_waits_for_quota_and_rejects_oversized_result() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let pool = Pool::start("reads", 1, clock.clone()).unwrap();
+        let pool = Pool::start("reads", 1, 32, clock.clone()).unwrap();
         let quota = MemoryQuota::new(1 << 20);
         let timeout = Duration::from_secs(60);
         let admission = crate::kv::admission::Admission::for_test(clock.clone());

@@ -31,7 +31,8 @@ impl KvService {
         let context = context(request.context.as_ref());
         let key = request.key;
         let stored = types::key::encode(&key);
-        let result = self.storage().txn_inspect(&context, |snapshot, region| {
+        let range = KeyRange::point(&key);
+        let result = self.storage().txn_inspect(&context, move |snapshot, region| {
             let is_inside = region.range.contains(&stored);
             is_inside.then(|| mvcc::records_of(snapshot, &key)).transpose()
         });
@@ -39,7 +40,7 @@ impl KvService {
         match self.await_split_reports(pin!(result)).await {
             // The key is outside this region. Return the region error so that the client can
             // reroute the request.
-            Ok(None) => match self.storage().check_txn_range(&context, &KeyRange::point(&key)) {
+            Ok(None) => match self.storage().check_txn_range(&context, &range) {
                 Err(error) => MvccGetByKeyResponse::failed(&error),
                 Ok(()) => MvccGetByKeyResponse::default(),
             },
@@ -61,8 +62,9 @@ impl KvService {
         let mut range = KeyRange::all();
 
         loop {
-            let result = self.storage().txn_inspect(&context, |snapshot, region| {
-                let range = range.intersect(&storage::user_range(region));
+            let rest = range.clone();
+            let result = self.storage().txn_inspect(&context, move |snapshot, region| {
+                let range = rest.intersect(&storage::user_range(region));
                 let (key, next) = mvcc::find_txn(snapshot, &range, start_ts, SCAN_BATCH_RECORDS)?;
                 let records =
                     key.as_ref().map(|key| mvcc::records_of(snapshot, key)).transpose()?;
@@ -96,10 +98,12 @@ impl KvService {
         let timeout = self.timeout_for(request.context.as_ref());
 
         let scan_page = |rest: KeyRange, remaining: usize| {
-            let is_old = |lock: &Lock| lock.start_ts <= max_ts;
-            std::future::ready(self.storage().txn_inspect_local(&context, |snapshot| {
-                txn::find_locks(snapshot, &rest, is_old, remaining.min(SCAN_BATCH_RECORDS))
-            }))
+            let is_old = move |lock: &Lock| lock.start_ts <= max_ts;
+            self.storage().read_or_move(move |storage| {
+                storage.txn_inspect_local(&context, |snapshot| {
+                    txn::find_locks(snapshot, &rest, is_old, remaining.min(SCAN_BATCH_RECORDS))
+                })
+            })
         };
 
         let form = SharedLockForm::Flat;

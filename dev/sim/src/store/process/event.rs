@@ -7,7 +7,7 @@ use raft::MessageBody as RaftBody;
 use raft_log::Ticket;
 use raftstore::{
     StoreMessage,
-    apply::Applied,
+    apply::{Applied, Prefetch},
     message::MessageBody,
     shell::ReadStamp,
     split_check::SplitJob,
@@ -63,6 +63,8 @@ pub(in crate::store) enum Event {
     Applied(Vec<Applied<WriteResult>>),
     /// The oldest pending installation or deletion of a key range runs.
     RangeJob,
+    /// The data that the applier has missed arrives from disk.
+    Prefetch(Prefetch),
     GenerateSnapshot(RegionId),
     Read {
         token: Token,
@@ -138,6 +140,7 @@ impl Traced for Event {
             Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
             Event::RangeJob => (19, 0),
             Event::Pace => (21, 0),
+            Event::Prefetch(_) => (22, 0),
             Event::Feed(call) => (20, call.regions() as u64),
         };
         mix(detail << 5 | kind)

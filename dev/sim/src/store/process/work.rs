@@ -5,9 +5,9 @@ use engine::Work;
 use raft_log::Ticket;
 use raftstore::{
     Error,
-    apply::{Applied, Task},
+    apply::{Applied, Prefetch, Task},
     split_check::{KeyEncoding, SplitJob},
-    store::Input,
+    store::{EntryFetch, Input},
 };
 use types::RegionId;
 
@@ -23,6 +23,9 @@ use crate::{
 
 /// The maximum number of tasks that a slow engine absorbs at once.
 const SLOW_BATCH_TASKS: usize = 4;
+
+/// The mean latency of a disk read, in microseconds.
+const READ_LATENCY: u64 = 2_000;
 
 /// The I/O budget of one step of log maintenance.
 const MAINTENANCE_BYTES: u64 = 16 << 10;
@@ -85,6 +88,18 @@ impl StoreProcess {
             count("log_writes_out_of_space");
         }
         synced.or_violates("log fsync succeeds")
+    }
+
+    /// Reads entries now and delivers them later, so that the log can change in between.
+    pub(super) fn fetch_entries(
+        &self,
+        fetch: EntryFetch,
+        context: &mut ProcessContext<'_>,
+    ) -> StepResult {
+        let fetched = fetch.run(&self.log).or_violates("log read succeeds")?;
+        let delay = read_delay(context);
+        context.after(delay, Event::Store(Box::new(Input::EntriesFetched(fetched))).into());
+        Ok(())
     }
 
     /// Returns the bytes of entries that wait in memory for the log writer.
@@ -206,6 +221,23 @@ impl StoreProcess {
             self.range_jobs.push_back(job);
             schedule_range_job(context);
         }
+        if let Some(prefetch) = self.applier.take_prefetch() {
+            let delay = read_delay(context);
+            context.after(delay, Event::Prefetch(prefetch).into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn run_prefetch(
+        &mut self,
+        prefetch: Prefetch,
+        context: &mut ProcessContext<'_>,
+    ) -> StepResult {
+        // The applier meets any error again.
+        if let Err(error) = prefetch.run(&*context.disk.engine()) {
+            context.line(|| format!("prefetch failed: {error}"));
+        }
+        self.enqueue_apply(Task::Prefetched, context);
         Ok(())
     }
 
@@ -272,6 +304,10 @@ impl StoreProcess {
 
 pub(super) fn is_corrupt_data(error: &Error) -> bool {
     matches!(error, Error::Engine(error) if error.is_corrupt_data())
+}
+
+fn read_delay(context: &mut ProcessContext<'_>) -> u64 {
+    exponential(context.rng, READ_LATENCY) + 1
 }
 
 fn schedule_range_job(context: &mut ProcessContext<'_>) {

@@ -265,7 +265,8 @@ impl Store<'_> {
             return Ok(done);
         }
 
-        let find = |snapshot: &dyn Snapshot, region: &Region| {
+        let range = range.clone();
+        let find = move |snapshot: &dyn Snapshot, region: &Region| {
             txn::mvcc::find_keys(
                 snapshot,
                 &range.intersect(&user_range(region)),
@@ -306,8 +307,8 @@ impl Store<'_> {
     ) -> storage::Result<Result<(), KeyError>> {
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
-            let find = |snapshot: &dyn Snapshot, region: &Region| {
-                let range = KeyRange { start, end: Bytes::new() };
+            let find = move |snapshot: &dyn Snapshot, region: &Region| {
+                let range = KeyRange { start: start.clone(), end: Bytes::new() };
                 // The other workloads' raw keys are not MVCC records.
                 let range =
                     range.intersect(&KeyRange::new("k", "l")).intersect(&user_range(region));
@@ -336,7 +337,7 @@ impl Store<'_> {
         &self,
         target: ReadTarget<'_>,
         at: &ReadAt,
-        read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
+        read: impl Fn(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
     ) -> storage::Result<TxnResponse> {
         let resolved = direct::resolved(at);
         let read_options = Read {
@@ -344,8 +345,32 @@ impl Store<'_> {
             ignores_later_ingests: self.is_backup,
             ..Read::at(at.version)
         };
-        let read = self.storage.txn_read(self.context, target, &read_options, read);
-        Ok(to_response(read.await?, |response| response))
+        let view = match self.storage.txn_view(self.context, target, &read_options).await? {
+            Ok(view) => view,
+            Err(error) => return Ok(to_response(Err(error), |response| response)),
+        };
+        match runtime::blocking::in_memory(|| view.read(&read_options, &read)) {
+            Err(error) if error.is_cache_miss() => {}
+            result => return Ok(to_response(result?, |response| response)),
+        }
+
+        // As in the server, a read that moves takes a new snapshot if it has relied on the lease.
+        types::marks::pause!("a moved read waits for its thread");
+        let again = || self.storage.txn_view_again(self.context, target.span(), at.version);
+        let view = match view.is_leased().then(again) {
+            None => Ok(view),
+            Some(Err(storage::Error::LeaseExpired)) => {
+                self.storage.txn_view(self.context, target, &read_options).await?
+            }
+            Some(view) => view?,
+        };
+
+        types::marks::pause!("a moved read waits for the disk");
+        let result = match view {
+            Ok(view) => view.read(&read_options, read)?,
+            Err(error) => Err(error),
+        };
+        Ok(to_response(result, |response| response))
     }
 
     async fn write<C: storage::TxnWrite>(
