@@ -7,6 +7,7 @@ mod address_changes;
 mod api_mode;
 mod authorization;
 mod change_feed;
+mod cold_reads;
 mod common;
 mod compression;
 mod connections;
