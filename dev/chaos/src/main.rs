@@ -40,6 +40,9 @@ const OTHER_MODES: [&str; 9] = [
     "only",
 ];
 
+/// The settings of `--slow-reads`. The data is small, but each flush moves it to uncached blocks.
+const SLOW_READS: [&str; 2] = ["storage.test-read-delay=10ms", "storage.write-buffer-size=64KiB"];
+
 /// Inject faults into tinykv processes under load. By default, runs every nemesis against three
 /// stores and one scheduler.
 #[derive(Debug, Parser)]
@@ -57,6 +60,9 @@ struct Cli {
     /// The value of storage.engine [default: tinykv's default].
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
+    /// Flush often, and make each read of an SST wait for a simulated disk.
+    #[arg(long, conflicts_with_all = ["engine", "older"])]
+    slow_reads: bool,
     /// The file system for disk faults.
     #[arg(long, value_enum, default_value_t = FileSystem::Ext4, conflicts_with_all = ["throughput", "drills"])]
     file_system: FileSystem,
@@ -230,7 +236,8 @@ fn main() -> anyhow::Result<ExitCode> {
     let binary = existing(&binary)?;
     let dir = scratch.path().to_owned();
     let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
-    let settings = engine.chain(options.settings.clone()).collect();
+    let slow_reads = SLOW_READS.into_iter().filter(|_| options.slow_reads).map(str::to_owned);
+    let settings = engine.chain(slow_reads).chain(options.settings.clone()).collect();
 
     if let Some(fault) = options.throughput {
         let throughput = block_on(throughput::measure(fault, binary, dir, settings))??;

@@ -110,9 +110,19 @@ pub(crate) const CLUSTER_KILLS_MIN: u64 = 8;
 /// kills, and the other faults scale with that number. Fails if any fault type was neither
 /// injected nor reported as skipped.
 pub(crate) fn cluster(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    cluster_with(root, budget, None)
+}
+
+/// Like [`cluster`], with a further flag for the harness.
+pub(crate) fn cluster_with(
+    root: &Path,
+    budget: Budget,
+    flag: Option<&str>,
+) -> anyhow::Result<Executed> {
     let kills = budget.amount;
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
-    let arguments = [format!("--kills={kills}")];
+    let mut arguments = vec![format!("--kills={kills}")];
+    arguments.extend(flag.map(str::to_owned));
     let report: ClusterReport =
         chaos(root, Engine::Default, budget.seed, "cluster", &arguments, limit)?;
 

@@ -128,6 +128,10 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("chaos-long", Nightly, 4, "chaos-cluster with 30 kills", |root, budget| {
         faults::cluster(root, Budget { amount: 30, ..budget })
     }),
+    Suite::new("chaos-slow-reads", Nightly, 2, "chaos-cluster on slow disks", |root, budget| {
+        let budget = Budget { amount: faults::CLUSTER_KILLS_MIN, ..budget };
+        faults::cluster_with(root, budget, Some("--slow-reads"))
+    }),
     Suite::new("rocksdb", Nightly, 8, "engine tests on RocksDB", |root, _| checks::rocksdb(root)),
     Suite::new("kill-rocksdb", Nightly, 4, "kill -9 on RocksDB", |root, budget| {
         faults::store(root, Scenario::Kill, Engine::RocksDb, budget)
