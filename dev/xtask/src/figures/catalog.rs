@@ -103,6 +103,11 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
         ("p50 with one client", "puts.p50_ratio", COST),
         ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", TAIL),
     ]),
+    ("cold-reads", Tool::Gates, &[
+        ("Gets, one client", "cold_reads.single", SPEEDUP),
+        ("Gets, 32 clients", "cold_reads.concurrent", SPEEDUP),
+        ("Gets of 50 keys, one client", "cold_reads.batch", SPEEDUP),
+    ]),
     ("storage", Tool::Gates, &[
         ("Load: write amplification", "storage.load_amplification", COST),
         ("Load: disk usage relative to live data", "storage.load_disk_ratio", COST),

@@ -67,6 +67,8 @@ pub(crate) enum Stage {
     Fairness,
     /// Put performance with 2 ms added to every fsync, relative to the normal disk.
     SlowDisk,
+    /// Keys read per disk latency, on a simulated disk with data that is not in memory.
+    ColdReads,
     /// Throughput with TLS relative to plaintext.
     Tls,
     /// Throughput with encryption at rest relative to plaintext.

@@ -158,7 +158,7 @@ impl Phase {
 
 /// Puts a random value under each of the dataset's keys in `indexes`, using [`WRITERS`] concurrent
 /// writers. Returns a summary of the throughput and the p99 latency.
-async fn put_all(
+pub(super) async fn put_all(
     raw: &RawClient,
     dataset: &Dataset,
     indexes: impl Iterator<Item = u64>,
