@@ -400,7 +400,7 @@ settings! {
         scrub_interval "storage.scrub-interval": Duration = Duration::from_secs(7 * 24 * 3600);
         /// The maximum rate, in bytes per second, at which the scrub reads. 0 means no limit.
         scrub_max_bytes_per_sec "storage.scrub-max-bytes-per-sec": ByteSize = ByteSize::mib(16);
-        /// Whether network threads read SSTs from the page cache, with Linux's `RWF_NOWAIT`. If this
+        /// Whether network threads read SSTs from the page cache, with Linux's RWF_NOWAIT. If this
         /// is false or unsupported, every miss of the block cache moves to another thread.
         nowait_reads "storage.nowait-reads": bool = true;
         /// An artificial latency for each read of an SST, to simulate a slow disk without a page
