@@ -202,7 +202,8 @@ macro_rules! disk_tests {
             fn corrupt_metadata_block_poisons_engine() {
                 let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
-                for table in files(&copy).into_iter().filter($table) {
+                let is_manifest = |path: &PathBuf| path.to_string_lossy().contains("MANIFEST");
+                for table in files(&copy).into_iter().filter($table).filter(|it| !is_manifest(it)) {
                     // In both engines, an SST starts with a data block.
                     change(&table, |bytes| bytes[20] ^= 1);
                 }
