@@ -11,7 +11,7 @@ use engine::{
     ColumnFamily, Engine, Error, Kind, Options, Result,
     contract::disk::{self, copy_dir, count_numbered, files, write_numbered},
 };
-use runtime::Rng;
+use runtime::{Rng, blocking::in_memory};
 use types::{ErrorClass, KeyRange};
 
 /// Returns a temporary directory and a function that opens an engine of the given kind.
@@ -221,6 +221,21 @@ macro_rules! disk_tests {
                 disk::assert_poisoned(&*engine);
                 let read = old.map(|old| old.get(ColumnFamily::Default, b"k"));
                 assert!(matches!(read, None | Some(Err(Error::Poisoned { .. }))));
+            }
+
+            #[test]
+            fn cache_miss_does_not_poison_engine() {
+                let (dir, open) = setup($kind);
+                let copy = killed_after(60, true, dir.path(), &open);
+                let options = Options { nowait_reads: false, ..Options::default() };
+                let engine = engine::open($kind, &copy, &options).unwrap();
+                let snapshot = engine.snapshot().unwrap();
+                let seek =
+                    || snapshot.iter(ColumnFamily::Default, &KeyRange::all())?.seek_to_last();
+
+                assert!(matches!(in_memory(seek), Err(Error::NotInMemory)));
+                assert!(seek().unwrap());
+                assert!(in_memory(seek).unwrap());
             }
 
             /// A flush that cannot write its SST must poison the engine instead of hanging.
