@@ -172,7 +172,8 @@ fn job_panic_does_not_kill_worker() {
 #[test]
 fn jobs_that_wait_for_the_disk_leave_their_slots() {
     let clock = Arc::new(SimClock::new(Duration::ZERO));
-    let pool = Pool::start("pool", 2, 8, clock.clone()).unwrap();
+    // Each of the six jobs with a slot needs a spare thread.
+    let pool = Pool::start("pool", 2, 12, clock.clone()).unwrap();
     let lengths = [Length::Cold, Length::Unknown, Length::Long].repeat(3);
     let barrier = Arc::new(std::sync::Barrier::new(lengths.len() + 1));
     let (done, results) = channel();
