@@ -226,7 +226,7 @@ impl Clients {
         };
         let Some(route) = self.route(world, client_index, &self.names[target.key].clone()) else {
             let now = world.now();
-            self.on_failure(world, target, now);
+            self.on_failure(world, client_index, target, now);
             return self.schedule_next(world, client_index);
         };
 
@@ -426,15 +426,17 @@ impl Clients {
             if let Some(pending) = self.pending.get(&token) {
                 let old = client.routes.remove(&pending.region.range.start);
                 client.keep_stale_route(old);
-                self.on_failure(world, pending.target, pending.sent_at);
+                self.on_failure(world, client_index, pending.target, pending.sent_at);
             }
             self.schedule_next(world, client_index);
         }
     }
 
-    /// Gives a failed operation to the canary if it is free, and records the failures of its operation.
-    fn on_failure(&mut self, world: &mut World, target: Target, sent_at: Time) {
-        if *self.suspect.get_or_insert(target) == target {
+    /// Gives a failed operation to the canary if it is free, and records the canary's failures.
+    /// Another client's failure proves nothing, because that client may have chosen a stale route.
+    fn on_failure(&mut self, world: &mut World, client: usize, target: Target, sent_at: Time) {
+        let is_evidence = self.suspect.is_none() || client == CANARY;
+        if *self.suspect.get_or_insert(target) == target && is_evidence {
             let [sent_at, now] = [sent_at, world.now()].map(Duration::from_micros);
             if let Err(violation) = world.harness.health.on_failure(target, sent_at, now) {
                 world.harness.checker.fail(violation.property, violation.details);
@@ -475,7 +477,7 @@ impl Clients {
         let client_index = pending.client_index;
         self.record(world, &pending, outcome, end);
         if matches!(outcome, Outcome::Error(_) | Outcome::Undelivered) {
-            self.on_failure(world, pending.target, pending.sent_at);
+            self.on_failure(world, client_index, pending.target, pending.sent_at);
         } else {
             self.on_success(world, &pending);
         }

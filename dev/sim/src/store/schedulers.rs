@@ -22,7 +22,7 @@ use crate::{
     world::{Disk, MachineId, Time},
 };
 
-/// How far timestamps may fall behind while their next window waits for a slow disk.
+/// How far timestamps may fall behind while their next window is not durable.
 const TSO_LAG_MAX: Duration = Duration::from_secs(10);
 
 /// How long the lag may outlast the fault, because a slow write is still in flight.
@@ -109,7 +109,10 @@ impl World {
         if disks.any(|files| files.delay > 0 || files.free_at(sent_at) > sent_at) {
             self.harness.tso_may_lag_until = sent_at + TSO_CATCH_UP_TIME;
         }
-        let may_lag = sent_at < self.harness.tso_may_lag_until;
+
+        // A window also stays pending while the leader is frozen or cut off from its group.
+        let is_stalled = sent_at > self.harness.timestamp_served_at + 2 * SECOND;
+        let may_lag = is_stalled || sent_at < self.harness.tso_may_lag_until;
         self.harness.checker.tso_lag_max = if may_lag { TSO_LAG_MAX } else { Duration::ZERO };
 
         self.call_scheduler(Box::new(move |core, now| {

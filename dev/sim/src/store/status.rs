@@ -39,12 +39,19 @@ pub(super) struct Status {
     confirmations_min: u64,
     /// The number of healthy verdicts in a row. `None` until all repairs have ended.
     confirmations: Option<u64>,
+    /// The lowest number of peers on wiped stores since the replicas converged.
+    lost_peers: usize,
 }
 
 impl Status {
     pub(super) fn new(mut rng: Rng) -> Status {
         let watch = if rng.chance(LONG_WATCH_PROBABILITY) { RECOVERY_MAX.as_secs() } else { 0 };
-        Status { healthy_at: 0, confirmations_min: CONFIRMATIONS + watch, confirmations: None }
+        Status {
+            healthy_at: 0,
+            confirmations_min: CONFIRMATIONS + watch,
+            confirmations: None,
+            lost_peers: 0,
+        }
     }
 
     /// Computes and checks a verdict.
@@ -77,8 +84,16 @@ impl Status {
     /// Starts the time within which the verdict must become healthy.
     pub(super) fn on_repaired(&mut self, world: &mut World) {
         self.confirmations = Some(0);
+        self.lost_peers = world.lost_peers();
         let now = Duration::from_micros(world.now());
+        world.harness.health.allow_alarms();
         world.harness.health.on_repaired(now);
+    }
+
+    /// Returns true if a peer of a wiped store has been replaced since [`Status::on_repaired`].
+    /// The repair was then still in progress, and the verdict was right to report it.
+    pub(super) fn was_repairing(&self, world: &World) -> bool {
+        self.is_repaired() && self.lost_peers > 0 && world.lost_peers() < self.lost_peers
     }
 
     pub(super) fn is_repaired(&self) -> bool {
@@ -105,6 +120,13 @@ impl World {
         let peers = replicas.filter(|it| it.range.contains(key)).flat_map(|it| &it.peers);
         let stores = peers.filter_map(|peer| self.harness.machine_of(peer.store_id));
         stores.chain(self.harness.schedulers()).collect()
+    }
+
+    /// Returns the number of peers that the scheduler knows on wiped stores.
+    fn lost_peers(&self) -> usize {
+        let regions = self.scheduler_regions();
+        let peers = regions.iter().flat_map(|known| &known.region.peers);
+        peers.filter(|peer| self.harness.machine_of(peer.store_id).is_none()).count()
     }
 
     /// Follows the remedy that `status` gives for a store whose disk is lost.

@@ -387,7 +387,8 @@ impl Cluster {
 
     /// Returns true once the replicas have converged, and the verdict has then become healthy.
     fn has_recovered(&mut self) -> bool {
-        if !self.status.is_repaired() && self.world.find_divergence().is_none() {
+        let has_converged = !self.status.is_repaired() && self.world.find_divergence().is_none();
+        if has_converged || self.status.was_repairing(&self.world) {
             self.status.on_repaired(&mut self.world);
             self.deadline = self.world.now() + self.options.liveness_bound();
         }
