@@ -100,8 +100,8 @@ fn read_nowait(file: &File, bytes: &mut [u8], offset: u64) -> Cached {
 
 /// Returns true if the page cache is known to lack a part of a range. That needs Linux 6.5.
 fn lacks_pages(file: &File, offset: u64, len: u64) -> bool {
-    static IS_PERMITTED: OnceLock<bool> = OnceLock::new();
-    if !IS_PERMITTED.get_or_init(survives_cachestat) {
+    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
+    if !IS_AVAILABLE.get_or_init(|| survives_cachestat() && has_cachestat()) {
         return false;
     }
 
@@ -135,6 +135,13 @@ fn survives_cachestat() -> bool {
         let mut status = 0;
         child > 0 && libc::waitpid(child, &raw mut status, 0) == child && status == 0
     }
+}
+
+/// Returns true if the kernel implements `cachestat`, and so rejects an invalid descriptor.
+fn has_cachestat() -> bool {
+    // SAFETY: the call has no pointers.
+    let result = unsafe { libc::syscall(SYS_CACHESTAT, -1, 0_usize, 0_usize, 0) };
+    result < 0 && io::Error::last_os_error().raw_os_error() == Some(libc::EBADF)
 }
 
 /// Reads with `O_DIRECT`, through a temporary descriptor.
