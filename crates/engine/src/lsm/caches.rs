@@ -23,6 +23,11 @@ const ITEM_BYTES: u64 = 4 << 10;
 const SHARD_ITEMS: u64 = 1024;
 const SHARDS_MAX: u64 = 64;
 
+/// The part of a cache for items that were used more than once. With large values, these are the
+/// blocks of commit records, and each of their misses costs a get a second disk read. The rest must
+/// hold prefetched blocks until they are used.
+const HOT_SHARE: f64 = 0.92;
+
 /// Compactions need a few summaries at a time, however small the memory for indexes is.
 const SUMMARY_BYTES_MIN: u64 = 1 << 20;
 
@@ -202,7 +207,7 @@ impl<T: Item> Cache<T> {
             .weight_capacity(capacity)
             .estimated_items_capacity(items as usize)
             .shards(1 << (items / SHARD_ITEMS).clamp(1, SHARDS_MAX).ilog2())
-            .hot_allocation(0.8)
+            .hot_allocation(HOT_SHARE)
             .build()
             .expect("cache options must be complete");
         let lifecycle = DefaultLifecycle::default();
@@ -302,5 +307,28 @@ impl Descriptors {
                 result => return result,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use runtime::Rng;
+
+    use super::*;
+
+    #[test]
+    fn blocks_that_are_read_once_leave_room_for_commit_records() {
+        let block = Bytes::from_static(&[0; 100]);
+        let cache = Cache::new(1000 * block.weight(), block.weight());
+        let mut rng = Rng::new(1);
+        let mut misses = 0;
+        for get in 0..30_000 {
+            let commit_records = (1, rng.range(0..900));
+            misses += u32::from(get >= 20_000 && !cache.contains(commit_records));
+            for key in [commit_records, (2, get)] {
+                cache.get_or_read(key, || Ok::<_, ()>(block.clone())).unwrap();
+            }
+        }
+        assert!(misses < 100, "{misses} of 10,000 gets needed a second read");
     }
 }
