@@ -169,6 +169,14 @@ impl FenceIndex {
 }
 
 impl FenceSearch {
+    /// Returns true if the store has had no fence since the search started, which is the usual case.
+    #[inline]
+    pub(crate) fn is_needless(self, index: &FenceIndex) -> bool {
+        !index.0.has_unindexed.load(SeqCst)
+            && index.0.is_empty.load(SeqCst)
+            && index.0.removals.load(SeqCst) == self.removals
+    }
+
     /// Returns the fences that `snapshot` has in `region`, in key order.
     pub(crate) fn find(
         self,

@@ -214,8 +214,10 @@ impl Storage {
         };
 
         let (snapshot, region) = &region_snapshot;
-        let fences = self.find_fences(fence_search, snapshot, region).await?;
-        flashback::check_read(region.id, &fences, target, at)?;
+        if !fence_search.is_needless(&inner.executor().fences) {
+            let fences = Box::pin(self.find_fences(fence_search, snapshot, region)).await?;
+            flashback::check_read(region.id, &fences, target, at)?;
+        }
 
         if is_stale_read {
             inner.stale_reads.fetch_add(1, Ordering::Relaxed);

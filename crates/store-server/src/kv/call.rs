@@ -4,7 +4,6 @@
 use std::{
     any::Any,
     future::poll_fn,
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     pin::{Pin, pin},
     time::Duration,
 };
@@ -17,6 +16,7 @@ use storage::Error;
 use store_control::admission::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 use tonic::metadata::MetadataMap;
 use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     KvService,
@@ -31,8 +31,6 @@ const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The word in a request source or a user agent with which an application asks to fail fast.
 const FAIL_FAST: &str = "fail_fast";
-
-type KeyHasher = BuildHasherDefault<DefaultHasher>;
 
 /// What the store keeps of a request after its handler has taken it.
 #[derive(Debug)]
@@ -60,7 +58,7 @@ impl Call {
         let mut work = Work::new(client, kind, arrival);
         work.caller = Caller::Tikv;
         work.start_ts = TimeStamp(start_ts);
-        work.operation = KeyHasher::new().hash_one((start_ts, key));
+        work.operation = xxh3_64_with_seed(key.map_or(&[], |key| key), start_ts);
         work.cost += bytes as u64 / COST_BYTES;
         if let Some(context) = context {
             apply_context(&mut work, context);
