@@ -24,6 +24,12 @@ const ECS_AGENT: &str = "http://169.254.170.2";
 /// Shorter than the timeout of a lease request, which would otherwise hide the cause.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// How long one request waits for a renewal if the previous credentials are still valid.
+const RENEWAL_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause after a failed renewal.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// `object_store` starts to renew credentials this long before they expire.
 const RENEWAL_WINDOW: Duration = Duration::from_secs(300);
 
@@ -79,13 +85,17 @@ pub(super) fn provider(
 }
 
 /// Temporary credentials, which stay in use during a short outage of their service.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Temporary {
     url: String,
     source: AwsCredentialProvider,
-    /// The last credentials, and the time at which `source` last returned them.
-    last: Mutex<Option<(Arc<AwsCredential>, Instant)>>,
+    last: Arc<Mutex<Option<Fetched>>>,
+    /// Held during a renewal, and during the pause after a failed one.
+    renewal: Arc<tokio::sync::Mutex<()>>,
 }
+
+/// Credentials, and the time at which their source last returned them.
+type Fetched = (Arc<AwsCredential>, Instant);
 
 impl Temporary {
     fn provider(
@@ -101,15 +111,10 @@ impl Temporary {
             .build()
             .map_err(|error| error.to_string())?;
         let source = Arc::clone(store.credentials());
-        Ok(Arc::new(Temporary { url, source, last: Mutex::new(None) }))
+        Ok(Arc::new(Temporary { url, source, last: Arc::default(), renewal: Arc::default() }))
     }
-}
 
-#[async_trait]
-impl CredentialProvider for Temporary {
-    type Credential = AwsCredential;
-
-    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+    async fn fetch(&self) -> Result<Arc<AwsCredential>, String> {
         let error = match timeout(FETCH_TIMEOUT, self.source.get_credential()).await {
             Ok(Ok(credential)) => {
                 *self.last.lock() = Some((Arc::clone(&credential), Instant::now()));
@@ -118,15 +123,42 @@ impl CredentialProvider for Temporary {
             Ok(Err(error)) => error.source().unwrap_or(&error).to_string(),
             Err(_) => format!("no response within {} s", FETCH_TIMEOUT.as_secs()),
         };
-        let error = format!("cannot get credentials from {}: {}", self.url, server_message(&error));
+        Err(format!("cannot get credentials from {}: {}", self.url, server_message(&error)))
+    }
 
-        match &*self.last.lock() {
-            Some((credential, returned_at)) if returned_at.elapsed() < RENEWAL_WINDOW => {
-                tracing::warn!(%error, "using the previous S3 credentials");
-                Ok(Arc::clone(credential))
-            }
-            _ => Err(object_store::Error::Generic { store: "S3", source: error.into() }),
+    /// Returns the last credentials if they are probably still valid.
+    fn previous(&self) -> Option<Arc<AwsCredential>> {
+        let (credential, returned_at) = self.last.lock().clone()?;
+        (returned_at.elapsed() < RENEWAL_WINDOW).then_some(credential)
+    }
+}
+
+#[async_trait]
+impl CredentialProvider for Temporary {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        if self.previous().is_some()
+            && let Ok(guard) = Arc::clone(&self.renewal).try_lock_owned()
+        {
+            let this = self.clone();
+            let renewal = tokio::spawn(async move {
+                if let Err(error) = this.fetch().await {
+                    tracing::warn!(%error, "using the previous S3 credentials");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                drop(guard);
+            });
+            // A slow renewal continues in the background.
+            let _ = timeout(RENEWAL_WAIT, renewal).await;
         }
+
+        let credential = match self.previous() {
+            Some(credential) => Ok(credential),
+            None => self.fetch().await,
+        };
+        credential
+            .map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })
     }
 }
 
@@ -243,6 +275,9 @@ mod tests {
 
             drop(token);
             assert_eq!(source.get_credential().await.unwrap().key_id, "second");
+            let next = futures_util::FutureExt::now_or_never(source.get_credential());
+            assert!(next.is_some_and(|it| it.is_ok()), "only one request waits for a renewal");
+
             tokio::time::advance(RENEWAL_WINDOW).await;
             let error = source.get_credential().await.unwrap_err().to_string();
             assert!(error.contains(url) && error.contains("token file"), "{error}");
