@@ -33,6 +33,9 @@ use crate::{
 /// also limits the impact on foreground reads.
 const READERS: usize = 4;
 
+/// A transactional section ends once this much data was read, so that a backup can resume inside a region.
+const SECTION_BYTES: u64 = 32 << 20;
+
 /// The number of regions fetched from the scheduler per request.
 const REGION_BATCH: usize = 1000;
 
@@ -283,7 +286,7 @@ impl Run<'_> {
             }
 
             let sections = match key_mode {
-                KeyMode::Txn => vec![self.read_txn(range).await?],
+                KeyMode::Txn => self.read_txn(range).await?,
                 KeyMode::Raw => self.read_raw(range).await?,
             };
             self.progress.finish_step();
@@ -311,28 +314,24 @@ impl Run<'_> {
         }
     }
 
-    async fn read_txn(&self, range: KeyRange) -> Result<Section> {
+    async fn read_txn(&self, range: KeyRange) -> Result<Vec<Section>> {
         let mut chunks = ChunkWriter::new(self, &range);
-        let is_incremental = match &self.base {
-            Some(base) => base.read_incremental(self, &range, &mut chunks).await?,
-            None => false,
-        };
-        if !is_incremental {
-            chunks = ChunkWriter::new(self, &range);
-            self.read_pairs(range.clone(), &mut chunks).await?;
+        if let Some(base) = &self.base {
+            chunks.is_incremental = true;
+            if !base.read_incremental(self, &range, &mut chunks).await? {
+                let rest = KeyRange::new(chunks.section_start, range.end.clone());
+                chunks = ChunkWriter { sections: chunks.sections, ..ChunkWriter::new(self, &rest) };
+            }
+        }
+        if !chunks.is_incremental {
+            let rest = KeyRange::new(chunks.section_start.clone(), range.end.clone());
+            self.read_pairs(rest, &mut chunks).await?;
         }
 
-        let wait = chunks.wait;
-        let section = Section {
-            key_set: KeySet::Txn,
-            range,
-            read_at_ms: 0,
-            chunks: chunks.finish(self).await?,
-        };
-
-        self.checkpoint(std::slice::from_ref(&section)).await?;
-        sleep(wait).await;
-        Ok(section)
+        chunks.flush(self, range.end.clone()).await?;
+        chunks.end_section(self, range.end).await?;
+        sleep(chunks.wait).await;
+        Ok(chunks.sections)
     }
 
     /// Scans all transactional pairs in `range` at the backup timestamp and appends them to
@@ -347,7 +346,7 @@ impl Run<'_> {
             for Pair { key, value } in page.pairs {
                 let pair = ExpiringPair { key, value, expire_at_ms: None };
                 bytes += chunk::encoded_len(&pair);
-                chunks.push(self, &pair).await?;
+                chunks.push_txn(self, &pair).await?;
             }
             chunks.wait = self.throttle(bytes);
         }
@@ -400,9 +399,10 @@ impl Run<'_> {
         // A point-in-time restore relies on the sections having no write from after this time.
         let read_at_ms = self.client.timestamp().await?.physical_ms() + 1;
         let mut sections = Vec::with_capacity(chunks.len());
-        for (key_set, chunks) in chunks {
+        for (key_set, mut writer) in chunks {
+            writer.flush(self, range.end.clone()).await?;
             let range = range.clone();
-            let chunks = chunks.finish(self).await?;
+            let chunks = writer.stored;
             sections.push(Section { key_set, range, read_at_ms, chunks });
         }
 
@@ -454,10 +454,16 @@ impl Run<'_> {
     }
 }
 
-/// Splits the pairs of one section into chunks and stores them.
+/// Splits the pairs of one key range into chunks and stores them.
 pub(super) struct ChunkWriter {
     chunker: Chunker,
     stored: Vec<Chunk>,
+    /// The transactional sections that have a checkpoint.
+    sections: Vec<Section>,
+    section_start: Bytes,
+    /// The size of the pairs that were pushed since `section_start`.
+    section_bytes: u64,
+    is_incremental: bool,
     /// The rate limit delay to apply before the next read.
     pub(super) wait: Duration,
 }
@@ -465,7 +471,15 @@ pub(super) struct ChunkWriter {
 impl ChunkWriter {
     fn new(run: &Run<'_>, range: &KeyRange) -> ChunkWriter {
         let chunker = Chunker::new(run.repository.keyring(), range.start.clone());
-        ChunkWriter { chunker, stored: Vec::new(), wait: Duration::ZERO }
+        ChunkWriter {
+            chunker,
+            stored: Vec::new(),
+            sections: Vec::new(),
+            section_start: range.start.clone(),
+            section_bytes: 0,
+            is_incremental: false,
+            wait: Duration::ZERO,
+        }
     }
 
     /// Flushes the buffered pairs and appends a chunk that is already stored. Keys that are pushed
@@ -476,26 +490,53 @@ impl ChunkWriter {
         chunk: Chunk,
         next_start: Bytes,
     ) -> Result<()> {
-        let next = Chunker::new(run.repository.keyring(), next_start);
-        let previous = std::mem::replace(&mut self.chunker, next);
-        if let Some(pending) = previous.finish() {
-            self.stored.push(run.store_chunk(pending).await?);
-        }
+        self.flush(run, next_start).await?;
         self.stored.push(chunk);
         Ok(())
     }
 
-    pub(super) async fn push(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<()> {
-        if let Some(pending) = self.chunker.push(pair) {
+    /// Appends a transactional pair, and ends the section before it if that is due.
+    pub(super) async fn push_txn(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<()> {
+        let starts_chunk = self.push(run, pair).await?;
+        self.section_bytes += chunk::encoded_len(pair);
+        if !starts_chunk || self.section_bytes < SECTION_BYTES {
+            return Ok(());
+        }
+
+        if let Some(base) = run.base.as_ref().filter(|_| self.is_incremental)
+            && !base.is_protected().await?
+        {
+            return Ok(());
+        }
+        self.end_section(run, pair.key.clone()).await
+    }
+
+    /// Appends a pair, and returns whether it has completed the previous chunk.
+    async fn push(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<bool> {
+        let Some(pending) = self.chunker.push(pair) else { return Ok(false) };
+        self.stored.push(run.store_chunk(pending).await?);
+        Ok(true)
+    }
+
+    /// Stores the buffered pairs. The next chunk starts at `next_start`.
+    async fn flush(&mut self, run: &Run<'_>, next_start: Bytes) -> Result<()> {
+        let next = Chunker::new(run.repository.keyring(), next_start);
+        if let Some(pending) = std::mem::replace(&mut self.chunker, next).finish() {
             self.stored.push(run.store_chunk(pending).await?);
         }
         Ok(())
     }
 
-    async fn finish(mut self, run: &Run<'_>) -> Result<Vec<Chunk>> {
-        if let Some(pending) = self.chunker.finish() {
-            self.stored.push(run.store_chunk(pending).await?);
-        }
-        Ok(self.stored)
+    /// Turns the stored chunks into a transactional section, and writes its checkpoint.
+    async fn end_section(&mut self, run: &Run<'_>, end: Bytes) -> Result<()> {
+        let start = std::mem::replace(&mut self.section_start, end.clone());
+        let chunks = std::mem::take(&mut self.stored);
+        let section =
+            Section { key_set: KeySet::Txn, range: KeyRange { start, end }, read_at_ms: 0, chunks };
+
+        run.checkpoint(std::slice::from_ref(&section)).await?;
+        self.sections.push(section);
+        self.section_bytes = 0;
+        Ok(())
     }
 }

@@ -82,7 +82,7 @@ impl Base {
     }
 
     /// Backs up `range` incrementally. Returns false if GC has passed the base timestamp. The
-    /// caller must then discard `chunks` and read the range in full.
+    /// caller must then discard the current section of `chunks`, and read the rest in full.
     pub(super) async fn read_incremental(
         &self,
         run: &Run<'_>,
@@ -97,8 +97,12 @@ impl Base {
                 run.read_pairs(step.range, chunks).await?;
             }
         }
-        // The GC safe point only advances. If the safe point has not passed the base timestamp by
-        // now, no tombstones were collected during the read.
+        self.is_protected().await
+    }
+
+    /// Returns true if GC has not passed the base timestamp. The GC safe point only advances, so no
+    /// tombstones were then collected during the earlier reads.
+    pub(super) async fn is_protected(&self) -> Result<bool> {
         let is_protected = self.barrier.update(BASE_SAFE_POINT_TTL).await?;
         if !is_protected {
             self.is_expired.store(true, Ordering::Relaxed);
@@ -157,17 +161,17 @@ impl Base {
             let mut bytes = 0;
             for Pair { key, value } in found {
                 while let Some(old) = unchanged.next_if(|old| old.key < key) {
-                    chunks.push(run, &old).await?;
+                    chunks.push_txn(run, &old).await?;
                 }
                 let pair = ExpiringPair { key, value, expire_at_ms: None };
                 bytes += encoded_len(&pair);
-                chunks.push(run, &pair).await?;
+                chunks.push_txn(run, &pair).await?;
             }
             chunks.wait = run.throttle(bytes);
         }
 
         for old in unchanged {
-            chunks.push(run, &old).await?;
+            chunks.push_txn(run, &old).await?;
         }
         Ok(true)
     }

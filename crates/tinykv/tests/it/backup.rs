@@ -355,6 +355,26 @@ async fn interrupted_backup_is_invisible_until_resumed() {
 }
 
 #[tokio::test]
+async fn backup_resumes_inside_a_region() {
+    let cluster = Cluster::builder().api(ApiMode::V1).start().await.unwrap();
+    let client = cluster.patient_client().await;
+    for number in 0..56_u8 {
+        let mut txn = client.txn().begin().await.unwrap();
+        txn.put(format!("key/{number:02}"), vec![number; 1 << 20]).await.unwrap();
+        txn.commit().await.unwrap();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let chunks = take_backup(&client, &local_repository(dir.path())).await.unwrap().chunks;
+
+    // The run fails just before its last chunks.
+    let dir = tempfile::tempdir().unwrap();
+    take_backup(&client, &failing_after(dir.path(), chunks + 1)).await.unwrap_err();
+    let summary = take_backup(&client, &local_repository(dir.path())).await.unwrap();
+    assert!(summary.resumed && summary.new_chunks > 0, "{summary:?}");
+    assert_eq!((summary.pairs, summary.chunks), (56, chunks));
+}
+
+#[tokio::test]
 async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     // Chunks end at region boundaries, so no region may split between the backups.
     let cluster = Cluster::builder().api(ApiMode::V1).start().await.unwrap();
