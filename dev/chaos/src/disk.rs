@@ -1,4 +1,4 @@
-//! An ext4 or XFS file system on a loop device, used to simulate power loss and a full disk.
+//! A file system on a loop device, used to simulate power loss and a full disk.
 //!
 //! A power cut uses ext4's shutdown ioctl, `EXT4_IOC_SHUTDOWN`, without a journal flush.
 //! `xfs_io -x -c shutdown` issues this ioctl. Every later access fails with an I/O error, and only
@@ -67,6 +67,9 @@ pub enum FileSystem {
     Ext4,
     /// XFS with reflinks. Needs at least 300 MiB.
     Xfs,
+    /// Btrfs. It hides its device number, so its disks can be neither filled nor cut off.
+    #[value(skip)]
+    Btrfs,
 }
 
 /// A mounted loop disk. Dropping this value unmounts the file system and detaches the device, but
@@ -95,6 +98,7 @@ impl LoopDisk {
                 &["mkfs.ext4", "-qF", "-m", "5", "-E", "lazy_itable_init=0,lazy_journal_init=0"]
             }
             FileSystem::Xfs => &["mkfs.xfs", "-qf", "-m", "reflink=1"],
+            FileSystem::Btrfs => &["mkfs.btrfs", "-qf"],
         };
         run(mkfs, &[&image])?;
 

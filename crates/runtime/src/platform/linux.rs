@@ -24,6 +24,8 @@ use rustix::{
 use crate::fs::Cached;
 
 const TMPFS: FsWord = 0x0102_1994;
+const BTRFS: FsWord = 0x9123_683e_u32 as FsWord;
+const ZFS: FsWord = 0x2fc1_2fc1;
 const SYS_CACHESTAT: libc::c_long = 451;
 
 /// After this many consecutive hits, a thread saves the system call that precedes a cached read.
@@ -196,6 +198,12 @@ pub(crate) fn root_only_bytes(path: &Path) -> u64 {
 pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
     if len == 0 {
         return Ok(());
+    }
+
+    // Btrfs would create one large extent, and frees none of it while any part is in use. ZFS reports
+    // success without reserving anything.
+    if matches!(fstatfs(file)?.f_type, BTRFS | ZFS) {
+        return Err(io::ErrorKind::Unsupported.into());
     }
     fallocate(file, FallocateFlags::empty(), 0, len)?;
     match fallocate(file, FallocateFlags::UNSHARE_RANGE, 0, len) {

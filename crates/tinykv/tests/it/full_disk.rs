@@ -108,6 +108,18 @@ fn copy_of_a_running_node_leaves_its_reserves_usable_on_xfs() {
 }
 
 #[test]
+fn shortened_reserve_frees_its_space_on_btrfs() {
+    let Some(mut machine) = Machine::start(FileSystem::Btrfs) else { return };
+    machine.cluster.kill(&[NODE]).unwrap();
+    machine.shell(
+        "used_mib() { sync -f .; df -m --output=used . | tail -1; }
+         before=$(used_mib)
+         truncate -s -8M store-1/RESERVE
+         test $((before - $(used_mib))) -ge 6",
+    );
+}
+
+#[test]
 fn start_repairs_sparse_and_shared_reserves_on_xfs() {
     let Some(mut machine) = Machine::start(FileSystem::Xfs) else { return };
     machine.cluster.kill(&[NODE]).unwrap();
