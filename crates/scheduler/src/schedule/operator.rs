@@ -243,6 +243,8 @@ pub(crate) struct Operator {
     /// Whether the operator waits for its turn to add peers. Only scatter operators are queued.
     is_queued: bool,
     started: Duration,
+    /// The start of the operator's timeout. It moves on while snapshots arrive at the target store.
+    progressed_at: Duration,
     /// When to resend the current step.
     next_push: Duration,
     /// No step may be sent until the log is durable up to this position. A step can contain a newly
@@ -285,6 +287,7 @@ impl Operator {
             finished_steps: 0,
             is_queued,
             started: now,
+            progressed_at: now,
             next_push: now,
             depends_on,
         }
@@ -317,7 +320,18 @@ impl Operator {
         })
     }
 
-    /// Returns how long the operator may run before it times out.
+    /// Returns whether the operator waits for a snapshot at a store that is receiving some. Its own
+    /// snapshot may be queued behind those.
+    fn is_receiving(&self, health: &Health<'_>) -> bool {
+        let Some(store) = self.stores_to_fill().next().filter(|_| !self.is_queued) else {
+            return false;
+        };
+        let stats = health.store(store).and_then(|known| known.stats.as_ref());
+        stats.is_some_and(|stats| stats.receiving_snapshots > 0)
+            && !health.is_heartbeat_overdue(store)
+    }
+
+    /// Returns how long the operator may go without progress.
     fn timeout(&self) -> Duration {
         const MOVE: Duration = Duration::from_secs(10 * 60);
         const TRANSFER: Duration = Duration::from_secs(10);

@@ -284,6 +284,10 @@ impl Operators {
             // The operator may have ended together with the other operator of its merge.
             let Some(operator) = self.running.get_mut(&id) else { continue };
             operator.next_push = now + PUSH_INTERVAL;
+            if operator.is_receiving(health) {
+                operator.progressed_at = now;
+            }
+
             let is_timed_out = self.is_timed_out(&self.running[&id], now);
             let Some(region) = regions.get(id) else {
                 self.finish(id, Status::Canceled("the region no longer exists"), now);
@@ -329,17 +333,19 @@ impl Operators {
                 }
                 operator.is_queued = false;
                 operator.started = now;
+                operator.progressed_at = now;
                 operator.next_push = now;
             }
         }
     }
 
-    /// Returns whether an operator has run for too long. A region that only waits to be merged gets
+    /// Returns whether an operator has stalled. A region that only waits to be merged gets
     /// as much time as the region that has to move.
     fn is_timed_out(&self, operator: &Operator, now: Duration) -> bool {
         let partner = operator.partner().and_then(|partner| self.running.get(&partner));
         let timeout = partner.map_or(Duration::ZERO, Operator::timeout).max(operator.timeout());
-        now.saturating_sub(operator.started) > timeout
+        let progressed_at = partner.map_or(Duration::ZERO, |it| it.progressed_at);
+        now.saturating_sub(progressed_at.max(operator.progressed_at)) > timeout
     }
 
     fn push(&mut self, step: DispatchedStep, after: LogPosition) {
