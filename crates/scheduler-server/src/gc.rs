@@ -195,24 +195,26 @@ async fn run_round(
     let other_collector = scheduler.run(|scheduler, now| {
         let Response { value: state, after } = scheduler.gc_state(now)?;
         let tidb = scheduler.is_used_by_tidb();
-        let value = (tidb.value, state.since_other_collector());
+        let value = (tidb.value, state);
         Ok(Response { value, after: after.max(tidb.after) })
     });
-    match other_collector.await {
+    let limit = match other_collector.await {
         // TiDB's life time and its switch for GC are stored in its tables, where the scheduler
         // cannot read them. They apply before TiDB's first round, and while TiDB is stopped.
         Ok((true, _)) => return Outcome::Skipped("TiDB uses this cluster and runs its own GC"),
-        // The other collector has its own life time, which may be longer. TiDB also skips its own
-        // cleanup if it finds the safe point ahead of its target.
-        Ok((_, Some(elapsed))) if elapsed < life_time => {
+        Ok((_, state)) if state.since_other_collector().is_none() => types::TimeStamp::MAX,
+        // The other collector has its own life time, which may be longer. This round only completes
+        // what that collector has announced, because Titan never does.
+        Ok((_, state)) if state.gc_safe_point < state.txn_safe_point => state.txn_safe_point,
+        Ok(_) => {
             return Outcome::Skipped("another collector, such as TiDB, advances the safe points");
         }
-        Ok(_) => {}
         Err(scheduler::Error::NotBootstrapped) => return Outcome::Skipped("no store has joined"),
         Err(error) => return Outcome::Failed(error.code(), error.to_string()),
-    }
+    };
 
-    let round = async { connector.connect(scheduler).await?.collect_garbage(life_time).await };
+    let round =
+        async { connector.connect(scheduler).await?.collect_garbage_up_to(life_time, limit).await };
     match round.await {
         Ok(Some(round)) => Outcome::Finished(round),
         Ok(None) => Outcome::Skipped("the cluster has no transactional data"),

@@ -85,13 +85,23 @@ impl Client {
     /// is unavailable. The txn safe point may then have advanced, but no version is removed unless
     /// all older locks were resolved.
     pub async fn collect_garbage(&self, life_time: Duration) -> Result<Option<GcRound>> {
+        self.collect_garbage_up_to(life_time, TimeStamp::MAX).await
+    }
+
+    /// Like [`Client::collect_garbage`], but moves no safe point past `limit`.
+    #[doc(hidden)]
+    pub async fn collect_garbage_up_to(
+        &self,
+        life_time: Duration,
+        limit: TimeStamp,
+    ) -> Result<Option<GcRound>> {
         check_life_time(life_time)?;
         let ranges = self.cluster_state().await?.txn_ranges();
         if ranges.is_empty() {
             return Ok(None);
         }
 
-        let target = self.gc_target(life_time).await?;
+        let target = self.gc_target(life_time).await?.min(limit);
         // Another collector may have moved the txn safe point past the target. That collector is
         // responsible for the versions after the target.
         let allowed = self.advance_txn_safe_point(target).await?.min(target);

@@ -180,7 +180,7 @@ async fn rounds_leave_undecided_and_raw_clusters_alone() {
 }
 
 #[tokio::test]
-async fn rounds_pause_while_another_collector_is_active() {
+async fn rounds_complete_those_of_another_collector_and_never_pass_them() {
     let server = cluster_with(ApiMode::V2, |config| {
         config.gc.life_time = Duration::from_secs(2);
     })
@@ -209,7 +209,15 @@ async fn rounds_pause_while_another_collector_is_active() {
     };
     assert_eq!(paused["service_gc_safe_points"].as_array().unwrap().len(), 1, "{paused}");
 
-    wait_for(&server, |state| txn_safe_point(&paused) < safe_point(state)).await;
+    // Like Titan, the collector announces a safe point, and never sets the GC safe point.
+    let endpoint = server.ready().scheduler.unwrap().to_string();
+    let target = patient::connect([endpoint]).await.timestamp().await.unwrap().0;
+    let request =
+        pdpb::AdvanceTxnSafePointRequest { header: header(&server), target, ..Default::default() };
+    pd.advance_txn_safe_point(request).await.unwrap();
+
+    let state = wait_for(&server, |state| safe_point(state).0 >= target && is_paused(state)).await;
+    assert_eq!((txn_safe_point(&state).0, safe_point(&state).0), (target, target));
 }
 
 #[tokio::test]
