@@ -457,7 +457,8 @@ settings! {
         raft_election_timeout_ticks "raftstore.raft-election-timeout-ticks": usize = 8;
         /// How often a store checks whether the Raft logs of its regions need compaction.
         raft_log_gc_tick_interval "raftstore.raft-log-gc-tick-interval": Duration = Duration::from_secs(3);
-        /// The number of applied entries in a region's Raft log that triggers log compaction.
+        /// The number of applied entries in a region's Raft log that triggers log compaction. A value
+        /// below the default also limits the entries that are kept for an absent store.
         raft_log_gc_count_limit "raftstore.raft-log-gc-count-limit": usize = 73_000;
         /// The size limit of a store's Raft log, for all regions together. Above the limit, logs are
         /// truncated even if a lagging replica then needs a snapshot. The limit is lowered to a

@@ -220,6 +220,11 @@ impl RaftLog {
         state.index.evict_cache(region, state.durable);
     }
 
+    /// Returns the number of entries of all regions.
+    pub fn live_entries(&self) -> u64 {
+        self.shared.state.lock().index.segments.iter().map(|segment| segment.live_entries).sum()
+    }
+
     /// Returns the total payload size of a region's entries, in bytes.
     pub fn bytes(&self, region: u64) -> u64 {
         self.shared.state.lock().index.regions.get(&region).map_or(0, |region| region.bytes())

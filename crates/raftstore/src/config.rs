@@ -39,6 +39,9 @@ pub struct StoreConfig {
     pub log_gc_bytes: u64,
     /// The number of applied entries that log compaction retains for a lagging follower.
     pub log_gc_retain_entries: u64,
+    /// While all logs together have fewer entries than this, a region exceeds the two limits above
+    /// for an absent follower, up to its own size. Each entry takes memory in the log's index.
+    pub log_entries_max: u64,
     /// The limit on the entries of all regions in the Raft log, in bytes. It is at least eight log
     /// segments. The store keeps at most half of this amount for absent or lagging members.
     pub log_bytes_max: u64,
@@ -179,6 +182,7 @@ impl StoreConfig {
             log_gc_entries: 73_000,
             log_gc_bytes: 72 << 20,
             log_gc_retain_entries: 73_000,
+            log_entries_max: 0,
             log_bytes_max: 4 << 30,
             log_hold_bytes: 256 << 20,
             log_hold_ticks: 3000,

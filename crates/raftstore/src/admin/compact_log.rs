@@ -48,6 +48,10 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, hold: LogHold,
     }
 
     let slowest = peer.node.peers().map(|peer| peer.matched).min().unwrap_or(applied);
+    if slowest < retain_after && is_cheaper_than_snapshot(config, log, peer, slowest) {
+        retain_after = slowest;
+    }
+
     let index = slowest.max(retain_after).min(applied.saturating_sub(1));
     let Some(index) = hold.limit(log, peer.region_id(), index) else { return };
     if index > bounds.base_index {
@@ -58,6 +62,25 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, hold: LogHold,
             peer.proposed_admin.compact_index = index;
         }
     }
+}
+
+/// Returns whether the entries after `matched` are smaller than the region, and may be kept.
+fn is_cheaper_than_snapshot(
+    config: &StoreConfig,
+    log: &RaftLog,
+    peer: &Peer,
+    matched: u64,
+) -> bool {
+    // A new leader knows neither an absent follower's position, nor always the region's size.
+    let has_entries = matched == 0 || matched + 1 >= peer.node.first_index();
+    let region = peer.region_id().0;
+    let size = peer.size.bytes_max();
+    let is_smaller = || {
+        !peer.size.is_known()
+            || log.bytes(region) < size
+            || log.compact_index_for_size(region, size) <= matched
+    };
+    has_entries && log.live_entries() < config.log_entries_max && is_smaller()
 }
 
 /// Applies a CompactLog command. It writes nothing to the engine, and only emits an effect for the

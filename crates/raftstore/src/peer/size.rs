@@ -112,6 +112,11 @@ impl ApproximateSize {
         self.bytes != 0
     }
 
+    /// Returns the size if no put since the last measurement has replaced a value.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes.saturating_add(self.changes.put_bytes)
+    }
+
     /// Returns whether the size is unknown or the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits

@@ -374,3 +374,31 @@ fn hold_is_bounded_and_yields_to_low_disk_space() {
         cluster.run_until(MINUTE, "the log has shrunk", |cluster| has_one_segment(cluster));
     }
 }
+
+#[test]
+fn absent_follower_catches_up_from_a_log_that_is_smaller_than_its_region() {
+    for (value_bytes, log_entries_max, is_kept) in
+        [(20_000, 1000, true), (100, 1000, false), (20_000, 50, false)]
+    {
+        let config = StoreConfig {
+            log_gc_entries: 10,
+            log_gc_retain_entries: 10,
+            log_entries_max,
+            ..local_config()
+        };
+        let mut cluster = start(3, config);
+        move_leader(&mut cluster, "a", STORE);
+        must_put(&mut cluster, "large", &"v".repeat(value_bytes));
+        ticks(&mut cluster, 300);
+
+        let (_, region) = cluster.leader_of(b"a").unwrap();
+        let bounds = |cluster: &Cluster| cluster.nodes[&STORE].log.bounds(region.id.0).unwrap();
+        let matched = bounds(&cluster).last_index;
+        cluster.crash(StoreId(3));
+        for _ in 0..100 {
+            must_put(&mut cluster, "a", "2");
+        }
+        ticks(&mut cluster, 100);
+        assert_eq!(bounds(&cluster).base_index <= matched, is_kept, "{value_bytes}");
+    }
+}

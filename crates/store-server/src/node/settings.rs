@@ -65,6 +65,11 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
     settings.log_bytes_max = log_bytes_max;
     settings.log_hold_bytes = raftstore.change_feed_log_size.0;
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
+    // An operator who has lowered the count limit wants short logs.
+    if raftstore.raft_log_gc_count_limit as u64 >= settings.log_gc_entries {
+        const INDEX_BYTES_PER_ENTRY: u64 = 24;
+        settings.log_entries_max = config.memory.raft_log().0 / INDEX_BYTES_PER_ENTRY;
+    }
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.report_ticks =

@@ -263,6 +263,7 @@ impl Options {
             log_gc_ticks: rng.range(1..=20) as u32,
             log_gc_entries,
             log_gc_retain_entries: (log_gc_entries as f64 * rng.f64()) as u64,
+            log_entries_max: if log_gc_entries.is_multiple_of(4) { 200 } else { 0 },
             ..store(rng, swarm)
         }
     }
