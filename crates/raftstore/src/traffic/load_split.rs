@@ -176,7 +176,10 @@ impl Hot {
         }
 
         let voters = region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count();
-        let needs_spare_store = voters < 2 || !helps(true);
+
+        // The scheduler spreads reads by transferring leaders, but writes only by moving replicas.
+        let reads = tests.iter().filter(|sample| sample.query.is_read()).count();
+        let needs_spare_store = voters < 2 || 4 * reads < tests.len() || !helps(true);
         Some(LoadSplit { region: Arc::clone(region), key: key.clone(), needs_spare_store })
     }
 }

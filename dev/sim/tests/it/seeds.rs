@@ -213,13 +213,13 @@ fn scheduler_converges_under_faults() {
     let totals = runner::run::<Clusters>(seeds, Clusters::DEFAULT_SETTINGS, runner::cores());
     assert!(totals.violations.is_empty(), "{:?}", totals.violations);
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
-    assert!(totals.count("preferred_leaders_unfit") > 0);
 }
 
 /// If a seed no longer reaches its race, look for the counter in the output of `sim scheduler run`.
 #[test]
 fn scheduler_passes_the_seeds_of_rare_races() {
     for (seed, race) in [
+        (40, "preferred_leaders_unfit"),
         (110, "race_dead_voter_demoted"),
         (3665, "race_drained_store_misses_heartbeats"),
         (4939, "race_unreported_peer_on_offline_store"),

@@ -170,5 +170,6 @@ fn split_needs_a_store_that_can_take_over_work() {
             Model { regions: vec![region.into()], has_spare_store, ..Model::new(LIMITS) };
         model.run(20, 150, |_, rng| transfer(1, rng)).len()
     };
-    assert_eq!([splits(1, false), splits(1, true), splits(3, false)], [0, 1, 1]);
+    assert_eq!([splits(1, false), splits(1, true)], [0, 1]);
+    assert_eq!([splits(3, false), splits(3, true)], [0, 1]);
 }

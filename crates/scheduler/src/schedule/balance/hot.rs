@@ -39,6 +39,8 @@ const SORT_BATCH: usize = 256;
 struct Candidate {
     load: Reverse<i64>,
     heat: Reverse<i64>,
+    /// Among equals, the leader moves first, because it has the most work with each write.
+    is_follower: bool,
     source: StoreId,
     region: RegionId,
 }
@@ -172,7 +174,14 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<Candidate> {
         for &source in meter.stores(direction) {
             if is_worth_moving(view, heat, load(source), target) {
                 let load = Reverse(load(source));
-                candidates.push(Candidate { load, heat: Reverse(heat), source, region });
+                let is_follower = !meter.stores(Direction::Read).contains(&source);
+                candidates.push(Candidate {
+                    load,
+                    heat: Reverse(heat),
+                    is_follower,
+                    source,
+                    region,
+                });
             }
         }
     }
