@@ -65,6 +65,8 @@ pub struct Cursor<'a> {
     key: Vec<u8>,
     value: Value,
     copied: Vec<u8>,
+    is_page_due: Option<&'a dyn Fn() -> bool>,
+    resume_key: Option<Bytes>,
 }
 
 /// The location of the current pair's value.
@@ -133,11 +135,25 @@ impl<'a> Read<'a> {
             key: Vec::new(),
             value: Value::InRecord(0),
             copied: Vec::new(),
+            is_page_due: None,
+            resume_key: None,
         })
     }
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
+    /// Lets the cursor end early inside a run of missing keys, once `is_page_due` returns true. The
+    /// caller must then read no further, and continue at [`resume_key`](Cursor::resume_key).
+    #[must_use]
+    pub fn paged(self, is_page_due: Option<&'a dyn Fn() -> bool>) -> Cursor<'a> {
+        Cursor { is_page_due, ..self }
+    }
+
+    /// Returns the first unread user key in scan order, if the cursor has ended early.
+    pub fn resume_key(&self) -> Option<&Bytes> {
+        self.resume_key.as_ref()
+    }
+
     /// Returns the next user key and its value, or `None` at the end of the range. The slices are
     /// valid until the next call.
     ///
@@ -170,6 +186,10 @@ impl Cursor<'_> {
             if missing_keys >= skip::RUN_KEYS_MIN {
                 missing_keys = 0;
                 self.skip_deleted()?;
+                if self.is_page_due.is_some_and(|is_due| is_due()) {
+                    self.resume_key = self.next_user_key()?;
+                    return Ok(false);
+                }
             }
 
             let Some(next) = self.find_next()? else { return Ok(false) };
@@ -210,6 +230,15 @@ impl Cursor<'_> {
             Value::InDefaultCf => self.values.as_ref().map_or(&[], |values| values.value()),
             Value::Owned(value) => value,
         }
+    }
+
+    fn next_user_key(&self) -> Result<Option<Bytes>> {
+        let key = match (self.find_next()?, &self.locks) {
+            (None, _) => return Ok(None),
+            (Some(Next::Lock), Some(locks)) => user_key(Cf::Lock, locks.key())?,
+            (Some(_), _) => user_key(Cf::Write, split_write_key(self.records.key())?.0)?,
+        };
+        Ok(Some(key.user().clone()))
     }
 
     /// Determines which iterators are on the next key in scan order.

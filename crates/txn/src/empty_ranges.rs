@@ -39,6 +39,8 @@ pub struct EmptyRanges {
     /// The numbers of the applier's batches that have started, and that are in the engine.
     started: AtomicU64,
     finished: AtomicU64,
+    /// The highest timestamp of any report.
+    newest_ts: AtomicU64,
 }
 
 /// A read's access to the empty ranges.
@@ -117,6 +119,12 @@ impl EmptyRanges {
 }
 
 impl Hints<'_> {
+    /// Returns a timestamp at which every skipped segment was empty. It stands in for the timestamp
+    /// of a read at `TimeStamp::MAX`.
+    pub(crate) fn newest_ts(&self) -> TimeStamp {
+        TimeStamp(self.ranges.newest_ts.load(SeqCst))
+    }
+
     /// Returns the nearest range in scan order that a read at `ts` may skip. It may contain `key`.
     pub(crate) fn next(&self, key: &[u8], ts: TimeStamp, reverse: bool) -> Option<KeyRange> {
         let mut segments = self.ranges.segments.lock();
@@ -136,9 +144,8 @@ impl Hints<'_> {
                 Some(range) if range.start == segment.end => range.start = start.clone(),
                 Some(_) => break,
             }
-            if ts != TimeStamp::MAX {
-                segment.used_at = segment.used_at.max(ts);
-            }
+            let now = if ts == TimeStamp::MAX { self.newest_ts() } else { ts };
+            segment.used_at = segment.used_at.max(now);
         }
         found
     }
@@ -148,6 +155,8 @@ impl Hints<'_> {
         if ts == TimeStamp::MAX || range.start.len().max(range.end.len()) > KEY_BYTES_MAX {
             return;
         }
+
+        self.ranges.newest_ts.fetch_max(ts.0, SeqCst);
 
         // Either the applier sees the flag, or this thread sees the applier's batch.
         let mut segments = self.ranges.segments.lock();

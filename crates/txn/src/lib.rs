@@ -126,6 +126,6 @@ pub use lock_wait::LockWaits;
 pub use mutants::{MUTANTS, SCAN_MUTANTS};
 pub use read::{FoundKey, Isolation, KvPair, Read};
 pub use reader::{Reader, TxnRecord};
-pub use scanner::ScanOptions;
+pub use scanner::{ScanOptions, ScanPage};
 pub use write::{SHORT_VALUE_MAX, Write, WriteKind};
 pub use written::{Written, written};

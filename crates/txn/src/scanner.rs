@@ -25,6 +25,16 @@ pub struct ScanOptions {
     pub sample_step: usize,
 }
 
+/// The result of [`Read::scan_page`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ScanPage {
+    /// The pairs, and the errors of locked or conflicting keys.
+    pub found: Vec<Result<KvPair, KeyError>>,
+    /// The first unread key in scan order, if the scan has ended early.
+    pub resume_key: Option<Bytes>,
+}
+
 impl ScanOptions {
     /// Returns options for a forward scan of up to `limit` pairs, with values and without sampling.
     pub fn limit(limit: usize) -> ScanOptions {
@@ -42,8 +52,19 @@ impl Read<'_> {
         range: &KeyRange,
         options: &ScanOptions,
     ) -> Result<Vec<Result<KvPair, KeyError>>> {
+        self.scan_page(snapshot, range, options, None).map(|page| page.found)
+    }
+
+    /// Like [`Read::scan`], but may end early. See [`Cursor::paged`].
+    pub fn scan_page(
+        &self,
+        snapshot: &dyn Snapshot,
+        range: &KeyRange,
+        options: &ScanOptions,
+        is_page_due: Option<&dyn Fn() -> bool>,
+    ) -> Result<ScanPage> {
         if options.limit == 0 || range.is_empty() {
-            return Ok(Vec::new());
+            return Ok(ScanPage::default());
         }
 
         let mut items =
@@ -54,8 +75,11 @@ impl Read<'_> {
         // A small scan first ignores locks, and then rescans from the first lock that it passed.
         if options.limit <= SMALL_SCAN_LIMIT && options.sample_step <= 1 && !self.checks_for_newer()
         {
-            items.fill(self.cursor_ignoring_locks(snapshot, range, cursor_options)?)?;
-            let Some(lock) = items.first_lock(range)? else { return Ok(items.found) };
+            let cursor = self.cursor_ignoring_locks(snapshot, range, cursor_options)?;
+            let resume_key = items.fill(cursor.paged(is_page_due))?;
+            let Some(lock) = items.first_lock(range, resume_key.as_ref())? else {
+                return Ok(ScanPage { found: items.found, resume_key });
+            };
             items.discard_from(&lock);
             if options.reverse {
                 remaining.end = successor(&lock);
@@ -64,8 +88,9 @@ impl Read<'_> {
             }
         }
 
-        items.fill(self.cursor(snapshot, &remaining, cursor_options)?)?;
-        Ok(items.found)
+        let cursor = self.cursor(snapshot, &remaining, cursor_options)?;
+        let resume_key = items.fill(cursor.paged(is_page_due))?;
+        Ok(ScanPage { found: items.found, resume_key })
     }
 }
 
@@ -86,8 +111,9 @@ struct ScanResults<'a> {
 }
 
 impl ScanResults<'_> {
-    /// Collects results from `cursor` until it is exhausted or the limit is reached.
-    fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<()> {
+    /// Collects results from `cursor` until it is exhausted or the limit is reached. Returns the
+    /// cursor's resume key.
+    fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<Option<Bytes>> {
         while self.found.len() < self.options.limit {
             if self.options.sample_step <= 1 {
                 self.fill_from_blocks(&mut cursor)?;
@@ -109,7 +135,7 @@ impl ScanResults<'_> {
                 }
             }
         }
-        Ok(())
+        Ok(cursor.resume_key().cloned())
     }
 
     /// Collects the next small pairs. Leaves room for one more result, because a visit reads one
@@ -141,14 +167,15 @@ impl ScanResults<'_> {
 
     /// Returns the first locked key, in scan order, within the part of `range` that has been
     /// scanned.
-    fn first_lock(&self, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn first_lock(&self, range: &KeyRange, resume_key: Option<&Bytes>) -> Result<Option<Bytes>> {
         let mut scanned = range.clone();
         let is_full = self.found.len() == self.options.limit;
-        if is_full && let Some(Ok(last)) = self.found.last() {
+        let last_pair = self.found.last().and_then(|last| last.as_ref().ok()).filter(|_| is_full);
+        if let Some(last) = last_pair.map(|pair| &pair.key).or(resume_key) {
             if self.options.reverse {
-                scanned.start = last.key.clone();
+                scanned.start = last.clone();
             } else {
-                scanned.end = successor(&last.key);
+                scanned.end = successor(last);
             }
         }
 

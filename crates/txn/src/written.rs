@@ -15,6 +15,9 @@ use crate::{
     write::WriteKind,
 };
 
+/// A page ends after this many keys, even if none of them has changed.
+const PAGE_KEYS_MAX: usize = 16_384;
+
 /// One page of the keys that changed between two timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
@@ -51,6 +54,7 @@ pub fn written(
     locks.seek_to_first()?;
     records.seek_to_first()?;
     let mut key = Vec::new();
+    let mut visited = 0;
     while locks.valid() || records.valid() {
         // Visit the smaller key of the two iterators.
         let is_lock_next =
@@ -59,6 +63,12 @@ pub fn written(
             replace(&mut key, locks.key());
         } else {
             replace(&mut key, split_write_key(records.key())?.0);
+        }
+
+        visited += 1;
+        if visited > PAGE_KEYS_MAX {
+            found.next = Some(decode_key(Cf::Write, &key)?);
+            break;
         }
 
         // A key counts as written if its lock may commit by `until`, or if it changed after

@@ -336,11 +336,13 @@ async fn scan_details_count_skipped_versions() {
         deletion.delete(row(handle)).await.unwrap();
     }
     deletion.commit().await.unwrap();
-    // The scan resolves any locks that the commit has left. It reads at a later timestamp, so the
-    // request cannot skip the range that the scan finds empty.
+    // The first scan resolves any locks that the commit has left, and the second finds the whole
+    // range empty. Both read at a later timestamp, so the request cannot skip that range.
     let now = client.timestamp().await.unwrap();
     let later = client.timestamp().await.unwrap();
-    client.txn().snapshot(later).scan(types::KeyRange::all(), 10).await.unwrap();
+    for _ in 0..2 {
+        client.txn().snapshot(later).scan(types::KeyRange::all(), 10).await.unwrap();
+    }
 
     table.txn.context.record_scan_stat = true;
     let response = table.send(table.request(now.0, vec![rows(0, 1000)])).await;

@@ -1,12 +1,12 @@
 //! Moves a cursor past a run of deleted keys, with the help of [`EmptyRanges`](crate::EmptyRanges).
 
 use types::{
-    Bytes, KeyRange,
+    Bytes, KeyRange, TimeStamp,
     marks::{HAS_TEST_HOOKS, sometimes},
 };
 
 use super::{Cursor, STEPS_BEFORE_SEEK, is_at, replace, skip_versions, split_write_key, view};
-use crate::{error::Result, write::WriteKind};
+use crate::{Hints, error::Result, write::WriteKind};
 
 /// This many deleted keys in a row are worth a lookup, and as many more are worth a report. Tests and
 /// the simulator have few keys.
@@ -15,20 +15,47 @@ pub(super) const RUN_KEYS_MIN: usize = if HAS_TEST_HOOKS { 1 } else { 16 };
 /// A key ends the run if this many lock and rollback records follow its last change.
 const NON_CHANGES_MAX: usize = 128;
 
+/// The number of deleted keys between two checks for the end of a page.
+const PAGE_CHECK_KEYS: usize = 16 * RUN_KEYS_MIN;
+
+/// The deleted keys that a cursor has stepped over.
+#[derive(Default)]
+struct Run {
+    keys: usize,
+    last: Vec<u8>,
+    /// No record of those keys is above this timestamp.
+    newest_ts: TimeStamp,
+}
+
 impl Cursor<'_> {
-    /// Moves the `records` iterator to the next key that may exist. It may overtake the lock
+    /// Moves the `records` iterator towards the next key that may exist. It may overtake the lock
     /// iterator, because a locked key reads the same without the records that were skipped.
     pub(super) fn skip_deleted(&mut self) -> Result<()> {
         let hints = self.read.hints.filter(|_| !self.read.ignores_later_ingests);
         let Some(hints) = hints.filter(|_| self.records.valid()) else { return Ok(()) };
-        let reverse = self.options.reverse;
-        let ts = self.read.version;
 
         let first = Bytes::copy_from_slice(split_write_key(self.records.key())?.0);
-        let mut known = hints.next(&first, ts, reverse);
+        let mut run = Run::default();
+        let passed = self.pass_run(hints, &first, &mut run);
+
+        // An interrupted scan also reports its keys, so that its retry gets further.
+        if run.keys >= RUN_KEYS_MIN {
+            let last = Bytes::from(run.last);
+            let (low, high) = if self.options.reverse { (last, first) } else { (first, last) };
+            let ts = match self.read.version {
+                TimeStamp::MAX => run.newest_ts.max(hints.newest_ts()),
+                ts => ts,
+            };
+            hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts);
+        }
+        passed
+    }
+
+    fn pass_run(&mut self, hints: Hints<'_>, first: &[u8], run: &mut Run) -> Result<()> {
+        let reverse = self.options.reverse;
+        let ts = self.read.version;
+        let mut known = hints.next(first, ts, reverse);
         let mut key = Vec::new();
-        let mut last = Vec::new();
-        let mut steps = 0;
         while self.records.valid() {
             replace(&mut key, split_write_key(self.records.key())?.0);
             let is_reached =
@@ -41,17 +68,16 @@ impl Cursor<'_> {
                 continue;
             }
 
-            let is_deleted = if reverse { self.pass_reverse(&key)? } else { self.pass(&key)? };
+            let is_deleted =
+                if reverse { self.pass_reverse(&key, run)? } else { self.pass(&key, run)? };
             if !is_deleted {
                 break;
             }
-            std::mem::swap(&mut key, &mut last);
-            steps += 1;
-        }
-
-        if steps >= RUN_KEYS_MIN {
-            let (low, high) = if reverse { (last.into(), first) } else { (first, last.into()) };
-            hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts);
+            std::mem::swap(&mut key, &mut run.last);
+            run.keys += 1;
+            if run.keys.is_multiple_of(PAGE_CHECK_KEYS) && self.is_page_due.is_some_and(|it| it()) {
+                break;
+            }
         }
         Ok(())
     }
@@ -68,9 +94,9 @@ impl Cursor<'_> {
 
     /// Moves forward past `key` if it does not exist and has no later record. Otherwise only passes
     /// records that change nothing.
-    fn pass(&mut self, key: &[u8]) -> Result<bool> {
+    fn pass(&mut self, key: &[u8], run: &mut Run) -> Result<bool> {
         for _ in 0..NON_CHANGES_MAX {
-            match self.visible_kind()? {
+            match self.visible_kind(run)? {
                 None | Some(WriteKind::Put) => break,
                 Some(WriteKind::Delete) => skip_versions(&mut *self.records, key)?,
                 Some(WriteKind::Lock | WriteKind::Rollback) => drop(self.records.next()?),
@@ -83,10 +109,10 @@ impl Cursor<'_> {
     }
 
     /// Like [`Cursor::pass`] for a reverse scan, which meets the oldest record of a key first.
-    fn pass_reverse(&mut self, key: &[u8]) -> Result<bool> {
+    fn pass_reverse(&mut self, key: &[u8], run: &mut Run) -> Result<bool> {
         let mut may_exist = false;
         for _ in 0..STEPS_BEFORE_SEEK {
-            match self.visible_kind()? {
+            match self.visible_kind(run)? {
                 None | Some(WriteKind::Put) => may_exist = true,
                 Some(WriteKind::Delete) => may_exist = false,
                 Some(WriteKind::Lock | WriteKind::Rollback) => {}
@@ -100,7 +126,7 @@ impl Cursor<'_> {
         // The key has many versions, so check it from its newest one.
         if is_at(&*self.records, key) {
             self.records.seek(key)?;
-            may_exist = !self.pass(key)?;
+            may_exist = !self.pass(key, run)?;
             self.records.seek_for_prev(key)?;
         }
         if may_exist {
@@ -110,8 +136,9 @@ impl Cursor<'_> {
     }
 
     /// Returns the kind of the current record, or `None` if it is above the read timestamp.
-    fn visible_kind(&self) -> Result<Option<WriteKind>> {
+    fn visible_kind(&self, run: &mut Run) -> Result<Option<WriteKind>> {
         let (_, commit_ts) = split_write_key(self.records.key())?;
+        run.newest_ts = run.newest_ts.max(commit_ts);
         Ok((commit_ts <= self.read.version).then_some(view(&*self.records)?.kind))
     }
 }

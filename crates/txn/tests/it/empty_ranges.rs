@@ -88,10 +88,59 @@ fn hints_never_change_a_result() {
             let range = KeyRange::new(name(start), name(start + rng.range(1..16)));
             let limit = rng.range(1..5) as usize;
             let options = ScanOptions { reverse: rng.chance(0.5), ..ScanOptions::limit(limit) };
-            let plain = Read::at(at(now - rng.range(0..3000)));
+            let ts = if rng.chance(0.3) { TimeStamp::MAX } else { at(now - rng.range(0..3000)) };
+            let plain = Read::at(ts);
             let hinted = Read { hints: Some(store.ranges.hints(view.0)), ..plain };
             let scan = |read: Read<'_>| read.scan(&*view.1, &range, &options).unwrap();
             assert_eq!(scan(hinted), scan(plain), "seed {seed} at {now}");
         }
+    }
+}
+
+/// Returns a store in which only every 1,000th of 3,001 keys exists.
+fn mostly_deleted() -> Store {
+    let mut store = Store::default();
+    for nth in 0..=3000 {
+        store.add(nth, if nth % 1000 == 0 { WriteKind::Put } else { WriteKind::Delete }, 1);
+    }
+    store.write();
+    store
+}
+
+#[test]
+fn interrupted_scans_at_the_highest_timestamp_get_further_each_time() {
+    let store = mostly_deleted();
+    let (batches, snapshot) = store.view();
+    let read = Read { hints: Some(store.ranges.hints(batches)), ..Read::at(TimeStamp::MAX) };
+    let scan = |_| {
+        let snapshot = Meter::bounded(500, |_| true).wrap(snapshot.clone());
+        read.scan(&*snapshot, &KeyRange::all(), &ScanOptions::limit(10)).ok()
+    };
+    assert_eq!(scan(0), None);
+    assert_eq!((1..20).find_map(scan).unwrap().len(), 4);
+}
+
+#[test]
+fn pages_that_end_among_deleted_keys_return_each_pair_once() {
+    for (reverse, has_hints, limit) in [(false, false, 10), (false, true, 1000), (true, true, 10)] {
+        let store = mostly_deleted();
+        let (batches, snapshot) = store.view();
+        let read =
+            Read { hints: has_hints.then(|| store.ranges.hints(batches)), ..Read::at(at(5)) };
+        let options = ScanOptions { reverse, ..ScanOptions::limit(limit) };
+
+        let mut range = KeyRange::all();
+        let mut found = Vec::new();
+        loop {
+            let snapshot = Meter::bounded(700, |_| true).wrap(snapshot.clone());
+            let page = read.scan_page(&*snapshot, &range, &options, Some(&|| true)).unwrap();
+            found.extend(page.found);
+            match page.resume_key {
+                Some(key) if reverse => range.end = types::key::successor(&key),
+                Some(key) => range.start = key,
+                None => break,
+            }
+        }
+        assert_eq!(found, read.scan(&*snapshot, &KeyRange::all(), &options).unwrap());
     }
 }
