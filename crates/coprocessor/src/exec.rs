@@ -119,8 +119,8 @@ impl<'p> Chain<'p> {
         self.work.iter().map(summary).collect()
     }
 
-    /// Runs the plan until it completes or its result has `page_rows` rows. Returns whether it
-    /// stopped because the page was full.
+    /// Runs the plan until it completes or its result has `page_rows` rows. A page also ends by
+    /// time, because a count or a selective filter never fills it. Returns whether a page has ended.
     pub(crate) fn run(
         &mut self,
         scan: &mut Scan<'_>,
@@ -129,6 +129,8 @@ impl<'p> Chain<'p> {
         cx: &mut Context<'_>,
     ) -> Result<bool> {
         let page_rows = page_rows.filter(|_| self.can_page()).map(NonZeroU64::get);
+        source.set_paged(page_rows.is_some());
+
         let mut batch = scan.new_batch();
         let mut scanned_rows = 0;
         let mut is_page_full = false;
@@ -155,6 +157,11 @@ impl<'p> Chain<'p> {
             self.record_work(0, start, &batch, cx);
             scanned_rows += batch.len() as u64;
             self.push_batch(&mut batch, 0, cx)?;
+
+            if page_rows.is_some() && self.finished_stages == 0 && source.is_page_due() {
+                is_page_full = true;
+                break;
+            }
         }
 
         // Drain each executor's buffered rows through the executors after it.

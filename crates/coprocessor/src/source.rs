@@ -35,6 +35,19 @@ pub trait Source {
         Ok(())
     }
 
+    /// Sets whether [`next`](Source::next) may end a range early once the page is due.
+    fn set_paged(&mut self, _is_paged: bool) {}
+
+    /// Returns true if a paged request has used up the time for its page.
+    fn is_page_due(&self) -> bool {
+        false
+    }
+
+    /// Returns the first unread key in scan order, if the last range has ended early.
+    fn resume_key(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
 

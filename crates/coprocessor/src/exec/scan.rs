@@ -51,6 +51,8 @@ pub(crate) struct Scan<'r> {
     /// The key of the last row, if the last batch ended with a row of the current range. Otherwise
     /// it is empty.
     last_key: Vec<u8>,
+    /// The first unread key, if the source has ended the page inside a run of deleted rows.
+    resume_key: Option<Bytes>,
     /// The number of rows in each range that the scan has started, if the request asks for them.
     range_counts: Option<Vec<i64>>,
     batch_rows: usize,
@@ -73,6 +75,7 @@ impl<'r> Scan<'r> {
             prefetched: 0,
             current: None,
             last_key: Vec::new(),
+            resume_key: None,
             range_counts: None,
             batch_rows: FIRST_BATCH,
         }
@@ -145,6 +148,9 @@ impl<'r> Scan<'r> {
                     self.last_key.extend_from_slice(key);
                     break;
                 }
+            } else if let Some(key) = source.resume_key() {
+                self.resume_key = Some(key);
+                break;
             } else {
                 self.current = None;
                 self.last_key.clear();
@@ -195,7 +201,9 @@ impl<'r> Scan<'r> {
         let has_last_key = !self.last_key.is_empty();
         Some(match self.direction {
             Direction::Forward => {
-                let end = if has_last_key {
+                let end = if let Some(key) = &self.resume_key {
+                    key.clone()
+                } else if has_last_key {
                     // Appending a zero byte gives the smallest key after the last key.
                     types::key::successor(&self.last_key)
                 } else {
@@ -204,7 +212,9 @@ impl<'r> Scan<'r> {
                 KeyRange { start: all.first()?.start.clone(), end }
             }
             Direction::Reverse => {
-                let start = if has_last_key {
+                let start = if let Some(key) = &self.resume_key {
+                    types::key::successor(key)
+                } else if has_last_key {
                     Bytes::copy_from_slice(&self.last_key)
                 } else {
                     self.current.or(self.ranges.last())?.end.clone()

@@ -134,3 +134,20 @@ fn only_results_that_the_client_can_merge_are_paged() {
     assert_eq!(lens(&[plan::top_n(vec![(remainder(), true)], 3)]), [3]);
     assert_eq!(lens(&[plan::limit(4)]), [4], "a completed limit needs no further page");
 }
+
+#[test]
+fn count_that_runs_out_of_time_continues_on_the_next_page() {
+    let mut pairs = table(0..100);
+    pairs.is_page_due = true;
+    for is_reverse in [false, true] {
+        let count = plan::aggregate(ExprType::Count, plan::field_type(Kind::Int), vec![]);
+        let executors = vec![scan(is_reverse), plan::aggregation(vec![count], vec![], false)];
+        let all = [all_records(TABLE)];
+        assert_eq!(pages(executors.clone(), &all, 0, &mut pairs).len(), 1);
+
+        let counts = pages(executors, &all, 40, &mut pairs).concat();
+        let number = |count: &Datum<'_>| if let Datum::Int(count) = count { *count } else { 0 };
+        assert!(counts.len() > 1);
+        assert_eq!(counts.iter().map(number).sum::<i64>(), 100);
+    }
+}

@@ -11,12 +11,17 @@ pub(crate) struct Pairs {
     pub(crate) all: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The keys that an index lookup may read.
     pub(crate) lookup: Option<KeyRange>,
+    pub(crate) is_page_due: bool,
     /// The unread pairs of the current range, in reverse scan order.
     range: Vec<(Vec<u8>, Vec<u8>)>,
     read: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Source for Pairs {
+    fn is_page_due(&self) -> bool {
+        self.is_page_due
+    }
+
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()> {
         let pairs = self.all.iter().filter(|(key, _)| range.contains(key));
         let value = |value: &Vec<u8>| if keys_only { Vec::new() } else { value.clone() };
