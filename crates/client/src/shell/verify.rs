@@ -294,6 +294,7 @@ impl Verifier {
             context: Some(context(&target)),
             check_id,
             bytes_per_second: self.bytes_per_second.div_ceil(CONCURRENCY as u64),
+            store_bytes_per_second: self.bytes_per_second,
             excluded: excluded.to_vec(),
         };
 

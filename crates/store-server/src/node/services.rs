@@ -129,6 +129,7 @@ pub(super) fn grpc(
             Arc::clone(&context.wake_gc),
         )),
         verify: VerifyServer::new(VerifyService {
+            busy_until: Arc::default(),
             stop_check: StopCheck::new(context, storage.clone()),
             storage: storage.clone(),
             level: level.clone(),

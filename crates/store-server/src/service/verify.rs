@@ -4,7 +4,7 @@
 //! Each hash runs in its own task and never waits for the caller. A stuck caller therefore cannot
 //! keep an engine snapshot open.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use proto::{
@@ -15,14 +15,13 @@ use proto::{
     kvrpcpb,
 };
 use rpc::{convert, net::listen, process::Process};
-use runtime::RateLimiter;
 use storage::{Error, PendingCheck, Storage};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 use tonic::{Request, Response, Status, codegen::BoxStream};
-use types::{ClusterLevel, FeatureLevel, KeyRange, key::RangeSet};
+use types::{ClusterLevel, FeatureLevel, KeyRange, key::RangeSet, sync::Mutex};
 
 use crate::{
     kv::errors::ErrorResponse, node::stop_check::StopCheck, workers::throttle::allow_blocking,
@@ -31,14 +30,11 @@ use crate::{
 /// The amount of data that is hashed without yielding.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The unused time that a check may catch up on. It covers the duration of a step.
-const BURST: Duration = Duration::from_millis(100);
-
 /// The longest time between two responses, by which the caller knows that the store is alive.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time limit of a check. The lowest rate of `tinykv verify` hashes 900 MiB in this time.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A check ends after this long without progress, which releases its engine snapshot.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A store's consistency check service.
 #[derive(Clone, Debug)]
@@ -47,6 +43,8 @@ pub(crate) struct VerifyService {
     pub(crate) level: ClusterLevel,
     pub(crate) process: Process,
     pub(crate) stop_check: StopCheck,
+    /// The time up to which the checks have used their shared rate limit.
+    pub(crate) busy_until: Arc<Mutex<Duration>>,
 }
 
 type Progress = watch::Sender<HashReplicaResponse>;
@@ -73,7 +71,9 @@ impl Verify for VerifyService {
 
         let (progress, mut latest) = watch::channel(HashReplicaResponse::default());
         latest.mark_changed();
-        tokio::spawn(run(check, request, progress, self.process.clone()));
+        let is_shared = request.store_bytes_per_second > 0;
+        let busy_until = if is_shared { Arc::clone(&self.busy_until) } else { Arc::default() };
+        tokio::spawn(run(check, request, progress, busy_until, self.process.clone()));
 
         let responses = stream::unfold(latest, |mut latest| async move {
             if let Ok(Err(_closed)) = timeout(PROGRESS_INTERVAL, latest.changed()).await {
@@ -109,11 +109,19 @@ async fn run(
     check: PendingCheck,
     request: HashReplicaRequest,
     progress: Progress,
+    busy_until: Arc<Mutex<Duration>>,
     process: Process,
 ) {
+    let stalled = async {
+        let mut hashed = None;
+        while hashed != Some(progress.borrow().bytes) {
+            hashed = Some(progress.borrow().bytes);
+            sleep(STALL_TIMEOUT).await;
+        }
+    };
     let result = tokio::select! {
-        result = hash(&check, request, &progress, &process) => result,
-        () = sleep(CHECK_TIMEOUT) => return,
+        result = hash(&check, request, &progress, &busy_until, &process) => result,
+        () = stalled => return,
         () = progress.closed() => return,
         () = listen::until_draining(process.phase()) => return,
     };
@@ -125,6 +133,7 @@ async fn hash(
     check: &PendingCheck,
     request: HashReplicaRequest,
     progress: &Progress,
+    busy_until: &Mutex<Duration>,
     process: &Process,
 ) -> storage::Result<HashReplicaResponse> {
     let mut excluded = RangeSet::default();
@@ -135,14 +144,14 @@ async fn hash(
     let mut hasher = check.applied(excluded).await;
     let mut response =
         HashReplicaResponse { index: hasher.index, ..HashReplicaResponse::default() };
-    let mut rate = RateLimiter::new(request.bytes_per_second).with_burst(BURST);
-    // Start without a burst, so that the limit also holds across many small regions.
-    rate.consume(process.clock.monotonic() + BURST, 0);
+    let rate = request.bytes_per_second.max(request.store_bytes_per_second);
 
     while response.hash.is_none() {
         progress.send_replace(response.clone());
+        let start = process.clock.monotonic();
         response.hash = allow_blocking(|| hasher.step(STEP_BYTES))?;
-        sleep(rate.consume(process.clock.monotonic(), hasher.bytes - response.bytes)).await;
+        let end = reserve(busy_until, start, hasher.bytes - response.bytes, rate);
+        sleep(end.saturating_sub(process.clock.monotonic())).await;
         response.keys = hasher.keys;
         response.bytes = hasher.bytes;
     }
@@ -153,10 +162,31 @@ async fn hash(
     Ok(response)
 }
 
+/// Returns when a step that has begun at `start` may end. A rate of 0 is unlimited.
+fn reserve(busy_until: &Mutex<Duration>, start: Duration, bytes: u64, rate: u64) -> Duration {
+    let micros = bytes.saturating_mul(1_000_000).checked_div(rate).unwrap_or(0);
+    let mut busy_until = busy_until.lock();
+    *busy_until = start.max(*busy_until) + Duration::from_micros(micros);
+    *busy_until
+}
+
 fn failure(error: &Error) -> HashReplicaResponse {
     if error.is_corruption() {
         HashReplicaResponse { corruption: error.to_string(), ..HashReplicaResponse::default() }
     } else {
         HashReplicaResponse::failed(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_check_gets_the_whole_rate_and_two_share_it() {
+        let busy_until = Mutex::default();
+        let step = |start| reserve(&busy_until, Duration::from_secs(start), 100, 100).as_secs();
+        assert_eq!([step(5), step(6)], [6, 7]);
+        assert_eq!([step(20), step(20), step(21), step(22)], [21, 22, 23, 24]);
     }
 }
