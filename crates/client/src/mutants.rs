@@ -17,6 +17,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
 /// The mutants of the change feed, here and in the `storage` crate. They need a run with feeds.
 pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_ignores_truncation", "a feed skips the entries that the log no longer has"),
+    ("feed_skips_ancestors", "a feed misses the last writes before a split or a merge"),
     ("feed_ignores_range_deletion", "a consumer keeps the keys of a deleted range"),
     ("feed_ignores_digest", "rewritten history causes no reset"),
     ("feed_ignores_safe_point", "a feed continues after GC has removed its versions"),

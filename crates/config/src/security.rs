@@ -9,6 +9,19 @@ use super::SecuritySettings;
 use crate::StartError;
 
 impl SecuritySettings {
+    /// Returns the configured files that a start reads.
+    pub fn files(&self) -> Vec<PathBuf> {
+        let files = [
+            &self.ca_path,
+            &self.cert_path,
+            &self.key_path,
+            &self.roles_path,
+            &self.encryption_key_file,
+            &self.encryption_previous_key_file,
+        ];
+        files.into_iter().filter(|path| !path.as_os_str().is_empty()).cloned().collect()
+    }
+
     /// Returns whether `security.encryption.key-file` is set.
     pub fn encrypts_data(&self) -> bool {
         !self.encryption_key_file.as_os_str().is_empty()

@@ -417,6 +417,18 @@ pub(crate) fn warnings(config: &Config, machine: &Machine, roles: Roles) -> Vec<
         }
     }
 
+    let split_size = config.coprocessor.region_split_size;
+    if roles.store && split_size > ByteSize::mib(1024) {
+        findings.push(Finding {
+            setting: "coprocessor.region-split-size",
+            code: Code::InvalidSetting,
+            message: format!(
+                "regions of {split_size} are untested, and slow to move and to repair"
+            ),
+            remedy: Some("use at most 1GiB".to_owned()),
+        });
+    }
+
     if config.storage.sync == SyncMode::Os && config.storage.engine != EngineKind::Memory {
         findings.push(Finding {
             setting: "storage.sync",

@@ -32,6 +32,10 @@ const CHECK_LINK: &str = "check the node's network for congestion, packet loss a
 pub(crate) const CLOSE_CONNECTIONS: &str = "find the client that leaks connections in the node's \
      log, or raise the node's open-file limit and memory.limit";
 
+pub(crate) const MISSING_FILES: &str = "lacks a file that it needs to restart";
+pub(crate) const RESTORE_FILES: &str = "keep the node running; its log names the file: put a key or \
+     a certificate back, or recreate the file's directory so that the node can rewrite the file";
+
 /// The response to `GET /pd/api/v1/faults`. Fields may be added, but not renamed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,6 +53,9 @@ pub struct Faults {
     /// The scheduler members whose clients use at least 90% of the connection limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub schedulers_at_connection_limit: Vec<u64>,
+    /// The scheduler members that lack a file which they need to start again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub schedulers_with_missing_files: Vec<u64>,
     /// The state of the clocks, if they differ from each other or from the timestamps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clocks: Option<crate::Clocks>,
@@ -180,6 +187,7 @@ impl Faults {
         for (ids, problem, remedy) in [
             (&self.schedulers_with_full_disk, "disk full", free_space),
             (&self.schedulers_at_connection_limit, "at its connection limit", CLOSE_CONNECTIONS),
+            (&self.schedulers_with_missing_files, MISSING_FILES, RESTORE_FILES),
         ] {
             for &id in ids {
                 let member = describe_member(members, id);

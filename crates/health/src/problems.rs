@@ -8,7 +8,7 @@ use types::{
 
 use crate::{
     Finding,
-    faults::{CLOSE_CONNECTIONS, list},
+    faults::{CLOSE_CONNECTIONS, MISSING_FILES, RESTORE_FILES, list},
     format::count,
 };
 
@@ -80,6 +80,7 @@ impl ReportedProblem {
                 "slow disk: an fsync takes 500 ms or more",
                 "check the storage that the stores share, and its IOPS and throughput limits",
             ),
+            ProblemKind::MissingFiles => (MISSING_FILES, RESTORE_FILES),
             ProblemKind::ConnectionLimit => ("at its connection limit", CLOSE_CONNECTIONS),
             ProblemKind::Overloaded => (
                 "overloaded, so requests wait or are rejected",

@@ -100,6 +100,10 @@ pub trait StateMachine: Send {
         Ok(())
     }
 
+    /// Called when a split or a merge ends an epoch version of `region` after the entry `last`. Each
+    /// successor takes over some of the keys, after the given index of its own log.
+    fn on_version_end(&mut self, _region: &Region, _last: ApplyState, _: &[(&Region, u64)]) {}
+
     /// Called when a snapshot has replaced the data in a range, before any request can read it. Also
     /// called when the data of a destroyed peer has been deleted.
     fn after_replace(&mut self, _: &dyn Engine, _: &KeyRange) -> Result<(), engine::Error> {

@@ -23,8 +23,7 @@ pub enum Error {
     /// The Raft log starts after the engine's applied index, so the entries in between are missing.
     #[error(
         "entries are missing from region {region}: applied index is {applied}, but the Raft log \
-         starts after index {base}; the engine has lost durable writes, so remove the store and \
-         let the scheduler replace its peers"
+         starts after index {base}; the engine has lost durable writes"
     )]
     Gap {
         /// The affected region.
@@ -33,6 +32,17 @@ pub enum Error {
         applied: u64,
         /// The index that precedes the first entry in the log.
         base: u64,
+    },
+    /// The Raft log is missing, or ends before the engine's applied index.
+    #[error(
+        "the Raft log of region {region} is missing or ends before the applied index {applied}; the \
+         engine's data is intact, and `tinykv recover log` makes it usable if it is the last copy"
+    )]
+    LogMissing {
+        /// The affected region.
+        region: RegionId,
+        /// The applied index in the engine.
+        applied: u64,
     },
     /// A record is corrupt or was written by a newer version.
     #[error("region {region}: {error}")]
@@ -53,9 +63,11 @@ impl Error {
         match self {
             Error::Engine(error) | Error::Log(raft_log::Error::Failed(error)) => error.code(),
             Error::Corrupt { error, .. } if error.is_newer() => Code::NewerFormat,
-            Error::Log(_) | Error::Raft { .. } | Error::Gap { .. } | Error::Corrupt { .. } => {
-                Code::Corrupt
-            }
+            Error::Log(_)
+            | Error::Raft { .. }
+            | Error::Gap { .. }
+            | Error::LogMissing { .. }
+            | Error::Corrupt { .. } => Code::Corrupt,
         }
     }
 

@@ -47,6 +47,8 @@ pub enum Input<A> {
         /// The generated snapshot, or `None` if generation failed.
         descriptor: Option<Descriptor>,
     },
+    /// More bytes of a snapshot of this region have arrived.
+    SnapshotProgress(RegionId),
     /// A snapshot transfer has finished or failed.
     SnapshotSent {
         /// The snapshot's region.
@@ -83,6 +85,8 @@ pub enum Input<A> {
     LightClients(bool),
     /// Sets whether the exact measurements of regions slow down, because clients need the CPU.
     ThrottleScans(bool),
+    /// Whether no client uses the cluster, so that probes should not write.
+    Idle(bool),
     /// Replaces the settings of automatic splits.
     ConfigureSplits(SplitConfig),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
@@ -158,6 +162,14 @@ pub enum Output<A> {
         region_id: RegionId,
         /// The snapshot's log position.
         applied: ApplyState,
+    },
+    /// Abort a transfer whose recipient would drop the snapshot. The driver must still report
+    /// [`Input::SnapshotSent`].
+    CancelSnapshot {
+        /// The snapshot's region.
+        region_id: RegionId,
+        /// The receiving peer.
+        to: PeerId,
     },
     /// Release a snapshot that this store generated.
     DeleteGeneratedSnapshot {

@@ -17,7 +17,7 @@ mod stored;
 mod tests;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -108,6 +108,8 @@ pub struct Snapshots {
     /// The generated snapshots that the store may still send.
     generated: Arc<Mutex<BTreeMap<SnapshotId, send::Pinned>>>,
     incoming: Arc<Mutex<BTreeMap<SnapshotId, Incoming>>>,
+    /// The regions of which bytes have arrived since [`Snapshots::take_progress`].
+    progress: Arc<Mutex<BTreeSet<RegionId>>>,
     keyring: Keyring,
     /// The size of each received file that does not have the newest encryption key.
     stale_keys: Arc<Mutex<BTreeMap<SnapshotId, u64>>>,
@@ -145,6 +147,7 @@ impl Snapshots {
             stage_bytes_min: STAGE_BYTES_MIN,
             generated: Arc::default(),
             incoming: Arc::default(),
+            progress: Arc::default(),
             keyring,
             stale_keys: Arc::default(),
         };

@@ -77,7 +77,7 @@ pub(crate) use lifecycle::initial_log;
 pub(crate) use liveness::promises::PROMISE_TICKS_MAX;
 pub use log::fetcher::{EntryFetch, FetchedEntries};
 pub(crate) use log::hold::LogHold;
-pub use open::bootstrap;
+pub use open::{bootstrap, reset_lost_logs};
 pub use read::checks::check_read;
 
 /// An action that must wait until the engine's current contents are durable.
@@ -196,6 +196,7 @@ impl<A> Store<A> {
                 self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
             }
             Input::ThrottleScans(is_throttled) => self.split_checker.throttle_scans(is_throttled),
+            Input::Idle(is_idle) => self.prober.is_idle = is_idle,
             Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),
@@ -215,6 +216,10 @@ impl<A> Store<A> {
             }
             Input::SnapshotGenerated { region_id, descriptor } => {
                 self.snapshots.on_generated(cx, region_id, descriptor);
+            }
+            Input::SnapshotProgress(region_id) => {
+                self.watchdog.on_snapshot_progress(region_id, cx.ticks);
+                self.repairs.on_snapshot_progress(region_id, cx.ticks);
             }
             Input::SnapshotSent { region_id, to, arrived } => {
                 self.snapshots.on_sent(cx, region_id, to, arrived);

@@ -159,6 +159,8 @@ pub struct Cluster {
     rng: Rng,
     /// The running stores.
     pub nodes: BTreeMap<StoreId, Node>,
+    /// The recipients of the transfers that their senders have cancelled.
+    pub cancelled_snapshots: Vec<(RegionId, PeerId)>,
     /// The disks and engines of the stopped stores.
     stopped: BTreeMap<StoreId, (SimFs, Arc<MemoryEngine>)>,
     network: Vec<InFlight>,
@@ -175,6 +177,8 @@ pub struct Cluster {
     pub isolated: BTreeSet<StoreId>,
     /// Stores whose engine fsyncs are paused.
     pub engine_sync_paused: BTreeSet<StoreId>,
+    /// The stores whose log fsyncs do not finish.
+    pub log_sync_paused: BTreeSet<StoreId>,
     /// Stores whose appliers are paused.
     pub stalled: BTreeSet<StoreId>,
     /// Stores that neither install snapshots nor delete the data of replicas.
@@ -242,6 +246,8 @@ impl Cluster {
             log_options,
             rng: Rng::new(seed),
             nodes: BTreeMap::new(),
+            cancelled_snapshots: Vec::new(),
+            log_sync_paused: BTreeSet::new(),
             stopped: BTreeMap::new(),
             network: Vec::new(),
             filters: Vec::new(),
@@ -552,6 +558,9 @@ impl Cluster {
             Output::DeleteReceivedSnapshot { region_id, applied } => {
                 node.snapshots.delete_received(region_id, applied).unwrap();
             }
+            Output::CancelSnapshot { region_id, to } => {
+                self.cancelled_snapshots.push((region_id, to))
+            }
             Output::DeleteGeneratedSnapshot { region_id, applied } => {
                 node.snapshots.delete_generated(region_id, applied);
             }
@@ -652,7 +661,7 @@ impl Cluster {
     pub fn work(&mut self, id: StoreId) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let jobs = [
-            (Job::SyncLog, node.needs_log_sync),
+            (Job::SyncLog, node.needs_log_sync && !self.log_sync_paused.contains(&id)),
             (Job::SyncEngine, node.needs_engine_sync && !self.engine_sync_paused.contains(&id)),
             (Job::Apply, !node.tasks.is_empty() && !self.stalled.contains(&id)),
             (Job::Range, !node.range_jobs.is_empty() && !self.range_jobs_paused.contains(&id)),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use config::{ApiModeSource, StartError, StopCause};
 use runtime::{
     Clock, Fs,
+    file_guard::FileGuard,
     real::{RealClock, RealFs},
     retry_fs::Retrying,
 };
@@ -28,6 +29,8 @@ pub struct Process {
     pub clock: Arc<dyn Clock>,
     /// The file system that holds the data directories.
     pub fs: Arc<dyn Fs>,
+    /// Guards the files that the next start needs.
+    pub files: Arc<FileGuard>,
     /// The TLS certificates and authorization rules.
     pub access: Access,
     /// Whether the process is running, draining or stopped.
@@ -45,12 +48,21 @@ pub struct Process {
     pub store_listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
+/// Returns false for the files that a node recreates, or that an operator may delete to free space.
+fn is_needed_to_start(path: &std::path::Path) -> bool {
+    let is_reserve = path.file_name().is_some_and(|name| name.eq_ignore_ascii_case("RESERVE"));
+    !is_reserve && !path.parent().is_some_and(|dir| dir.ends_with("snapshots"))
+}
+
 impl Process {
     /// Creates a running process with the real clock and file system.
     pub fn new(access: Access) -> Process {
+        let files =
+            FileGuard::new(Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier)));
         Process {
             clock: Arc::new(RealClock::new()),
-            fs: Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier)),
+            fs: files.wrap_logs(is_needed_to_start),
+            files,
             access,
             phase: watch::Sender::new(Phase::Running),
             stopped: watch::Sender::new(None),
@@ -58,6 +70,32 @@ impl Process {
             response_quota: MemoryQuota::new(0),
             api_source: ApiModeSource::Setting,
             store_listener: Arc::default(),
+        }
+    }
+
+    /// Keeps restoring or reporting deleted files, for the last time when the process drains.
+    pub async fn guard_files(self, config: Arc<config::Config>) {
+        const INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
+        let mut is_draining = false;
+        while !is_draining {
+            let draining = crate::net::listen::until_draining(self.phase());
+            is_draining = tokio::time::timeout(INTERVAL, draining).await.is_ok();
+
+            let files = Arc::clone(&self.files);
+            let external = config.security.files();
+            let checked = tokio::task::spawn_blocking(move || files.check(&external));
+            for (path, outcome) in checked.await.unwrap_or_default() {
+                let path = path.display();
+                match outcome {
+                    Ok(()) => {
+                        tracing::error!(%path, "restored a file that another program has deleted")
+                    }
+                    Err(error) => {
+                        tracing::error!(%path, %error, "a file is missing, so this node cannot restart")
+                    }
+                }
+            }
         }
     }
 

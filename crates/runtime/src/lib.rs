@@ -10,6 +10,7 @@ mod backoff;
 pub mod blocking;
 mod checksum;
 pub mod clock;
+pub mod file_guard;
 pub mod fs;
 mod log_limiter;
 pub mod notify;

@@ -270,7 +270,7 @@ fn build_services(
     let guard = Guard::new(config, &pd.member().client_address);
     let keys = config::KeyWatch::new(config, scheduler.master_key());
     let base = placement.settings.config().base();
-    let members = MembersService::new(local_member.clone(), keys.clone(), base, process.phase());
+    let members = MembersService::new(local_member.clone(), keys.clone(), base, process);
     let etcd = EtcdService::new(pd.clone(), config, process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
 

@@ -191,6 +191,11 @@ impl Stores {
         }
     }
 
+    pub(crate) fn region_split_bytes(&self) -> Option<u64> {
+        let up = self.known.values().filter(|known| known.store.state == StoreState::Up);
+        up.filter_map(|known| known.split_thresholds).map(|it| it.size).min()
+    }
+
     /// Records the thresholds at which a store splits regions.
     pub(crate) fn set_split_thresholds(&mut self, store: StoreId, thresholds: SplitThresholds) {
         if let Some(known) = self.known.get_mut(&store) {

@@ -25,5 +25,5 @@ pub use server::{Ready, Server, isolated};
 /// Recovery from quorum loss or a lost scheduler, for `tinykv recover`.
 pub mod recovery {
     pub use scheduler_server::recovery::*;
-    pub use store_server::read_store;
+    pub use store_server::{read_store, reset_lost_logs};
 }

@@ -203,6 +203,7 @@ impl Server {
             ..Process::new(access.clone())
         };
         let mut tasks = JoinSet::new();
+        tasks.spawn(process.clone().guard_files(Arc::clone(config)));
 
         // Start the schedulers first, because the stores register with them.
         let schedulers = match (roles.scheduler, roles.store) {

@@ -5,7 +5,7 @@
 //! example, a compare-and-swap carries the proposer's time, so that all replicas agree on whether a
 //! value has expired.
 
-use types::{Bytes, Cf, Modify, Region, safe_points::SafePoints};
+use types::{Bytes, Cf, KeyRange, Modify, Region, safe_points::SafePoints};
 
 /// A write that is ready to be proposed. It is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub(crate) enum Command {
         /// The random ID of the consistency check.
         id: u64,
     },
+    /// Tells feeds that the leader has destroyed this range of stored keys. Changes no data.
+    Destroyed(KeyRange),
 }
 
 /// Replaces or deletes a value if it equals the expected value.
@@ -107,6 +109,7 @@ impl Command {
             Command::CompareAndSwap(cas) => cas.key.len() + len(&cas.expected) + len(&cas.new),
             Command::RemoveExpired { keys, .. } => keys.iter().map(|(_, key)| key.len()).sum(),
             Command::Check { .. } => 0,
+            Command::Destroyed(range) => range.start.len() + range.end.len(),
         }
     }
 
@@ -121,7 +124,7 @@ impl Command {
             }
             Command::CompareAndSwap(cas) => Some((cas.key.clone(), cas.key.clone())),
             Command::RemoveExpired { keys, .. } => bounds(keys.iter().map(|(_, key)| key)),
-            Command::Check { .. } => None,
+            Command::Check { .. } | Command::Destroyed(_) => None,
         }
     }
 
@@ -135,7 +138,7 @@ impl Command {
                 changes.iter().all(is_deletion)
             }
             Command::CompareAndSwap(cas) => cas.new.is_none(),
-            Command::RemoveExpired { .. } | Command::Check { .. } => true,
+            Command::RemoveExpired { .. } | Command::Check { .. } | Command::Destroyed(_) => true,
         }
     }
 }

@@ -24,6 +24,7 @@ const REMOVE_EXPIRED: u8 = 5;
 const GC: u8 = 6;
 const GC_WITH_KEYSPACES: u8 = 7;
 const CHECK: u8 = 8;
+const DESTROYED: u8 = 9;
 
 const UNKNOWN_KIND: DecodeError = DecodeError::NewerKind("a command");
 
@@ -59,6 +60,9 @@ pub(crate) fn encode(command: &Command) -> Bytes {
         Command::Check { id } => {
             writer.u8(CHECK).u64(*id);
         }
+        Command::Destroyed(range) => {
+            writer.u8(DESTROYED).bytes(&range.start).bytes(&range.end);
+        }
         Command::RemoveExpired { now_ms, keys } => {
             writer.u8(REMOVE_EXPIRED).u64(*now_ms).u32(count(keys.len()));
             for (cf, key) in keys {
@@ -88,7 +92,7 @@ fn encoded_len(command: &Command) -> usize {
             };
             13 + keyspaces + changes.iter().map(change_len).sum::<usize>()
         }
-        Command::Check { .. } => 9,
+        Command::Check { .. } | Command::Destroyed(_) => 9 + command.size(),
         Command::CompareAndSwap(_) => 24 + command.size(),
         Command::RemoveExpired { keys, .. } => 13 + 5 * keys.len() + command.size(),
     }
@@ -136,6 +140,10 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
             Command::RemoveExpired { now_ms, keys }
         }
         CHECK => Command::Check { id: reader.u64()? },
+        DESTROYED => Command::Destroyed(KeyRange {
+            start: get_slice(bytes, &mut reader)?,
+            end: get_slice(bytes, &mut reader)?,
+        }),
         kind => Command::Change(get_change(kind, bytes, &mut reader)?),
     };
 
@@ -240,7 +248,7 @@ mod tests {
     #[test]
     fn unknown_command_is_reported_as_newer_not_corrupt() {
         for entry in
-            [&[VERSION, CHECK + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
+            [&[VERSION, DESTROYED + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
         {
             let error = decode(&Bytes::copy_from_slice(entry)).unwrap_err();
             assert!(error.is_newer(), "{entry:?}: {error}");
@@ -268,6 +276,7 @@ mod tests {
             Command::Changes(vec![put, delete, range]),
             Command::Changes(Vec::new()),
             Command::Check { id: 7 },
+            Command::Destroyed(KeyRange::new("a", "")),
             Command::CompareAndSwap(cas),
             Command::RemoveExpired { now_ms: 1 << 40, keys: expired },
         ] {
@@ -311,6 +320,8 @@ mod tests {
     #[test]
     fn check_matches_golden_bytes() {
         assert_eq!(&encode(&Command::Check { id: 7 })[..], [1, 8, 0, 0, 0, 0, 0, 0, 0, 7]);
+        let destroyed = encode(&Command::Destroyed(KeyRange::new("a", "")));
+        assert_eq!(&destroyed[..], [1, 9, 0, 0, 0, 1, b'a', 0, 0, 0, 0]);
     }
 
     fn with_keyspace() -> SafePoints {

@@ -6,6 +6,7 @@
 
 mod audit;
 pub(crate) mod cache;
+pub(crate) mod lineage;
 mod log;
 mod raw;
 mod versions;
@@ -21,8 +22,8 @@ use types::{
 use self::versions::FromLog;
 use crate::{command::Command, layout::Layout};
 
-/// The entry that tells feeds to scan a region after `UnsafeDestroyRange`. It changes nothing in any
-/// version of tinykv, and the TTL sweep never proposes it.
+/// The entry that tells feeds to scan a whole region after `UnsafeDestroyRange`. It changes nothing
+/// in any version of tinykv, and the TTL sweep never proposes it.
 pub(crate) const DESTROY_MARKER: Command = Command::RemoveExpired { now_ms: 0, keys: Vec::new() };
 
 /// The work that a store has done for change feeds.
@@ -55,6 +56,7 @@ pub(crate) struct PageReader<'a> {
     pub(crate) snapshot: &'a dyn Snapshot,
     pub(crate) log: &'a RaftLog,
     pub(crate) cache: &'a cache::LogCache,
+    pub(crate) lineage: &'a lineage::Lineage,
     pub(crate) layout: Layout,
     pub(crate) poll: &'a Poll,
     /// The polled range in stored keys.
@@ -98,13 +100,15 @@ impl ChangeBudget {
 
 impl PageReader<'_> {
     pub(crate) fn read(mut self, key_mode: KeyMode) -> txn::Result<Outcome> {
-        let position = self.valid(self.poll.position);
+        let position =
+            self.poll.position.filter(|it| self.poll.follows_splits || self.is_current(*it));
+        let start = position.and_then(|position| Some((position, self.path_from(position)?)));
         let is_below_floor = position.is_some_and(|position| self.poll.since < position.floor);
-        let from_log = match (key_mode, position) {
-            (KeyMode::Txn, Some(position)) if !is_below_floor => {
-                self.versions_from_log(position)?
+        let from_log = match (key_mode, &start) {
+            (KeyMode::Txn, Some((position, path))) if !is_below_floor => {
+                self.versions_from_log(*position, path)?
             }
-            (KeyMode::Raw, Some(position)) => self.raw_from_log(position)?.into(),
+            (KeyMode::Raw, Some((_, path))) => self.raw_from_log(path)?.into(),
             (KeyMode::Raw, None) if !self.poll.with_contents => FromLog::Page(self.empty_page()),
             _ => FromLog::NeedsScan,
         };
@@ -123,7 +127,9 @@ impl PageReader<'_> {
                 Page { scanned, delta: page.delta - Digest(1), ..page }
             }
             FromLog::NeedsScan if self.budget.may_scan => {
-                self.scan(key_mode, position.filter(|_| is_below_floor))?
+                let kept =
+                    position.filter(|it| is_below_floor && start.is_some() && self.is_current(*it));
+                self.scan(key_mode, kept)?
             }
             FromLog::NeedsScan => return Ok(Outcome::NeedsScan),
         };

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use engine::{Engine, Error, Snapshot};
-use raftstore::{StateMachine, apply::Changes};
+use raft_log::RaftLog;
+use raftstore::{StateMachine, apply::Changes, state::ApplyState};
 use txn::EmptyRanges;
 use types::{
     ApiMode, Bytes, Cf, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints,
@@ -17,6 +18,7 @@ use crate::{
     command::{Command, CommandResult, CompareAndSwap, Swapped},
     consistency::ConsistencyChecks,
     entry,
+    feed::lineage::Lineage,
     fences::{FenceIndex, FenceTracker},
     safe_point::SafePoint,
     value,
@@ -32,6 +34,7 @@ pub(crate) struct CommandMachine {
     fences: FenceTracker,
     pub(crate) consistency: ConsistencyChecks,
     pub(crate) empty_ranges: Arc<EmptyRanges>,
+    pub(crate) lineage: Arc<Lineage>,
 }
 
 impl StateMachine for CommandMachine {
@@ -78,6 +81,10 @@ impl StateMachine for CommandMachine {
         self.fences.split(parent, regions, changes)
     }
 
+    fn on_version_end(&mut self, region: &Region, last: ApplyState, successors: &[(&Region, u64)]) {
+        self.lineage.record(region, last, successors);
+    }
+
     fn after_replace(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<(), Error> {
         self.empty_ranges.on_replaced(range);
         self.fences.reload(engine, range)
@@ -116,13 +123,19 @@ impl StateMachine for CommandMachine {
 }
 
 impl CommandMachine {
-    pub(crate) fn new(api: ApiMode, safe_point: SafePoint, fences: FenceIndex) -> CommandMachine {
+    pub(crate) fn new(
+        api: ApiMode,
+        safe_point: SafePoint,
+        fences: FenceIndex,
+        log: RaftLog,
+    ) -> CommandMachine {
         CommandMachine {
             api,
             safe_point,
             fences: FenceTracker::new(fences),
             consistency: ConsistencyChecks::default(),
             empty_ranges: Arc::default(),
+            lineage: Arc::new(Lineage::new(log)),
         }
     }
 
@@ -152,6 +165,7 @@ impl CommandMachine {
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),
             Command::RemoveExpired { now_ms, keys } => self.remove_expired(keys, now_ms, changes),
+            Command::Destroyed(_) => Ok(CommandResult::Done),
             Command::Check { id } => {
                 self.consistency.on_applied(id, changes)?;
                 Ok(CommandResult::Done)

@@ -211,7 +211,7 @@ impl Checks {
                 }
             }
             Command::CompareAndSwap(cas) => regions::check_key(&region, &cas.key)?,
-            Command::Check { .. } => {}
+            Command::Check { .. } | Command::Destroyed(_) => {}
             Command::RemoveExpired { keys, .. } => {
                 for (_, key) in keys {
                     regions::check_key(&region, key)?;

@@ -2,6 +2,7 @@
 
 mod consistency;
 mod data_version;
+mod destroy;
 mod disk_reads;
 #[cfg(feature = "manual-driver")]
 mod driven;

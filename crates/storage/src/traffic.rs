@@ -47,7 +47,10 @@ impl Checks {
             Command::Change(change) => (std::slice::from_ref(change), None),
             Command::Changes(changes) => (&changes[..], None),
             Command::CompareAndSwap(cas) => (&[][..], Some(&cas.key)),
-            Command::Gc { .. } | Command::RemoveExpired { .. } | Command::Check { .. } => return,
+            Command::Gc { .. }
+            | Command::RemoveExpired { .. }
+            | Command::Check { .. }
+            | Command::Destroyed(_) => return,
         };
         let query = match changes.first() {
             Some(Modify::Delete { .. }) => Query::Delete,

@@ -513,8 +513,12 @@ impl KvService {
 
         let range = KeyRange::new(request.start_key, request.end_key);
         let KeyRange { start, end } = range.clone();
+        if self.storage.destroy_if_empty(&start, &end).await {
+            return UnsafeDestroyRangeResponse::default();
+        }
+
         // The call starts the deletion, so it must not be made before the future is polled.
-        let destroy = async { self.storage.unsafe_destroy_range(start, end).await };
+        let destroy = async { self.storage.unsafe_destroy_range(start, end, self.level()).await };
         match Box::pin(self.with_deletion_record(&range, destroy)).await {
             Err(error @ Error::Region(RegionError::ServerIsBusy { .. })) => {
                 UnsafeDestroyRangeResponse { error: errors::text(&error), ..Default::default() }
@@ -535,6 +539,16 @@ impl KvService {
             self.unreported.wait(regions).await;
         }
         result
+    }
+
+    /// Returns the time after which a paged read should end its page. The rest of the timeout is for
+    /// the queue and for the last batch.
+    pub(crate) fn page_time(&self, context: Option<&kvrpcpb::Context>) -> Duration {
+        let timeout = match context.map_or(0, |context| context.tinykv_timeout_ms) {
+            0 => self.timeout_for(context),
+            millis => self.timeout_for(context).min(Duration::from_millis(millis.into())),
+        };
+        timeout / 4
     }
 
     /// Returns the timeout for a request, which is the smaller of the server's limit and the

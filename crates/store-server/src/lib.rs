@@ -19,5 +19,8 @@ mod workers;
 
 #[cfg(feature = "manual-driver")]
 pub use node::stepped::SteppedStore;
-pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};
+pub use node::{
+    Replica, StoreMemory, StoreNode,
+    offline::{read_store, reset_lost_logs},
+};
 pub use scheduler_client::{SchedulerClient, SchedulerError, waiting};

@@ -1,6 +1,7 @@
 //! Store startup and shutdown. Startup opens the data directory, registers with the scheduler,
 //! starts the raftstore and then starts the services.
 
+pub(crate) mod activity;
 pub(crate) mod data;
 pub(crate) mod disk;
 mod engine_failure;
@@ -167,7 +168,7 @@ impl StoreNode {
         let key_rotation = data.key_rotation(config);
         let admission = settings::admission(config, process);
         let health = Health::new(
-            process.clock.monotonic(),
+            process,
             raftstore::TICK,
             key_rotation.as_ref().map(KeyRotation::state),
             admission.clone(),

@@ -100,6 +100,8 @@ pub(crate) struct ClusterState {
     pub(crate) key_mode: Option<KeyMode>,
     /// True while the store must not cache `key_mode`.
     pub(crate) is_key_mode_releasing: bool,
+    /// Whether no client has used the cluster lately.
+    pub(crate) is_idle: bool,
     pub(crate) level: FeatureLevel,
 }
 
@@ -216,12 +218,20 @@ impl SchedulerClient {
 
     /// Fetches the cluster-wide settings.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState> {
+        self.report_activity(false).await
+    }
+
+    /// Says whether this store has had a request, and fetches the cluster-wide settings.
+    pub(crate) async fn report_activity(&self, has_clients: bool) -> Result<ClusterState> {
         let state = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
-                let request = internal::GetClusterStateRequest { cluster_id: local.cluster_id.0 };
+                let request = internal::GetClusterStateRequest {
+                    cluster_id: local.cluster_id.0,
+                    has_clients,
+                };
                 local.internal.get_cluster_state(request).await?
             }
-            SchedulerClient::Remote(scheduler) => scheduler.get_cluster_state().await?,
+            SchedulerClient::Remote(scheduler) => scheduler.report_activity(has_clients).await?,
         };
 
         Ok(ClusterState {
@@ -230,6 +240,7 @@ impl SchedulerClient {
             is_api_undecided: state.api_mode_undecided,
             key_mode: convert::key_mode(state.key_mode),
             is_key_mode_releasing: state.key_mode_releasing,
+            is_idle: state.is_idle,
             level: FeatureLevel::from_wire(state.feature_level),
         })
     }

@@ -23,6 +23,9 @@ pub(crate) use send::{Throttle, send};
 /// The number of parts that can wait between a transfer's thread and its task.
 const PARTS_QUEUED_MAX: usize = 2;
 
+/// The header of a rejection that asks the sender to split the region.
+const SPLIT_HEADER: &str = "tinykv-split-region";
+
 /// Starts `work` on a new low-priority thread, and returns a future for the result. A thread cannot
 /// regain its priority, so the blocking pool only joins it. That makes a shutdown wait for it.
 fn spawn_worker<T: Send + 'static>(

@@ -105,6 +105,11 @@ pub struct Poll {
     pub accepts_resets: bool,
     /// The position before the first page of a scan, if all pages so far have had an audit.
     pub audit_from: Option<Position>,
+    /// Whether the log may serve a position from before a split or a merge. The consumer must know
+    /// the digest of exactly `range`.
+    pub follows_splits: bool,
+    /// Whether a page may exceed its limit severalfold to hold one whole transaction.
+    pub accepts_large_pages: bool,
 }
 
 /// Asks a store which regions have changed. It replaces the polls of all other regions.

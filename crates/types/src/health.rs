@@ -97,6 +97,8 @@ pub enum ProblemKind {
     Unknown,
     /// For several seconds, the store has had a standing queue or has rejected requests.
     Overloaded,
+    /// A file that the store needs to start again is missing.
+    MissingFiles,
 }
 
 impl ProblemKind {
@@ -118,6 +120,7 @@ impl ProblemKind {
         (ProblemKind::NoProber, "no_prober"),
         (ProblemKind::Unknown, "unknown"),
         (ProblemKind::Overloaded, "overloaded"),
+        (ProblemKind::MissingFiles, "missing_files"),
     ];
 
     /// Returns the kind with this name, or [`ProblemKind::Unknown`].

@@ -96,8 +96,11 @@ impl FeatureLevel {
     /// The level at which a continuous backup may keep its cursors outside the log's head.
     pub const CURSOR_FILES: FeatureLevel = FeatureLevel(7);
 
+    /// The level that adds the log entry with the bounds of a destroyed range.
+    pub const DESTROYED_RANGES: FeatureLevel = FeatureLevel(8);
+
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(7);
+    pub const NEWEST: FeatureLevel = FeatureLevel(8);
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {

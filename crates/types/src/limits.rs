@@ -415,10 +415,6 @@ pub const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a snapshot transfer may stall before it is aborted.
 pub const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(20);
 
-/// The minimum rate of a snapshot receiver. A slower transfer is aborted, because the log that the
-/// receiver must replay after the snapshot keeps growing during the transfer.
-pub const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = MIB as u64;
-
 /// How long a graceful shutdown waits for in-flight requests.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -16,8 +16,8 @@ use crate::{Result, Target, chunker::TARGET_BYTES, target::Step};
 /// The number of regions per store that a small restore aims for.
 const REGIONS_PER_STORE: u64 = 4;
 
-/// The largest planned region. It stays below the default split size, with room for MVCC overhead.
-const REGION_BYTES_MAX: u64 = 64 << 20;
+/// The default of `coprocessor.region-split-size`.
+const DEFAULT_SPLIT_BYTES: u64 = 96 << 20;
 
 /// The time limit for splitting, and separately for scattering. Both normally take seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,9 +56,10 @@ pub(super) async fn spread(
     }
     chunks.sort_by(|((a, ..), _), ((b, ..), _)| a.cmp(b));
 
+    let split_bytes = client.region_split_bytes().await?.unwrap_or(DEFAULT_SPLIT_BYTES);
     let now = client.timestamp().await?;
     let mut starts = Vec::new();
-    for (start, key_set, range) in region_starts(chunks, stores) {
+    for (start, key_set, range) in region_starts(chunks, stores, split_bytes) {
         // Leave ranges with data alone, because scattering them would copy that data.
         let page = Scanner::new(Source::new(client, key_set, now), range).next().await?;
         if page.is_none_or(|page| page.pairs.is_empty()) {
@@ -76,9 +77,16 @@ pub(super) async fn spread(
 
 /// Returns the chunks at which a region should start, given all chunks in key order with their
 /// sizes. Returns none if one region is enough.
-fn region_starts<T>(chunks: Vec<(T, u64)>, stores: u64) -> Vec<T> {
+fn region_starts<T>(chunks: Vec<(T, u64)>, stores: u64, split_bytes: u64) -> Vec<T> {
     let total = chunks.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
-    let region_bytes = (total / (stores * REGIONS_PER_STORE)).clamp(TARGET_BYTES, REGION_BYTES_MAX);
+    let region_bytes = if split_bytes > DEFAULT_SPLIT_BYTES {
+        // The operator wants few regions. A store splits only at 1.5 times this size.
+        split_bytes
+    } else {
+        // Leave room for MVCC overhead.
+        (total / (stores * REGIONS_PER_STORE)).min(split_bytes / 3 * 2).max(TARGET_BYTES)
+    };
+
     let mut starts = Vec::new();
     let mut filled = region_bytes;
     for (chunk, bytes) in chunks {
@@ -126,11 +134,23 @@ mod tests {
     #[test]
     fn regions_cover_all_stores_and_stay_below_the_split_size() {
         let starts = |chunks, stores| {
-            region_starts((0..chunks).map(|n| (n, TARGET_BYTES)).collect(), stores)
+            region_starts(
+                (0..chunks).map(|n| (n, TARGET_BYTES)).collect(),
+                stores,
+                DEFAULT_SPLIT_BYTES,
+            )
         };
         assert_eq!(starts(1, 5), [0_usize; 0]);
         assert_eq!(starts(3, 5), [0, 1, 2]);
         assert_eq!(starts(100, 5), (0..100).step_by(5).collect::<Vec<_>>());
         assert_eq!(starts(4096, 5), (0..4096).step_by(16).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn larger_split_size_keeps_the_regions_few() {
+        let starts =
+            |chunks| region_starts((0..chunks).map(|n| (n, TARGET_BYTES)).collect(), 3, 1 << 30);
+        assert_eq!(starts(250), [0; 0]);
+        assert_eq!(starts(600), [0, 256, 512]);
     }
 }

@@ -5,6 +5,7 @@
 //! errors are retried forever.
 
 mod checks;
+mod division;
 mod replies;
 mod requests;
 mod slots;

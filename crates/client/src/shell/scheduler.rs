@@ -673,8 +673,18 @@ impl Scheduler {
     /// # Errors
     /// Returns an error if no member responds. PD lacks this RPC and returns [`Code::Unsupported`].
     pub fn get_cluster_state(&self) -> RpcFuture<'_, internal::GetClusterStateResponse> {
+        self.report_activity(false)
+    }
+
+    /// Like [`Scheduler::get_cluster_state`], but also says whether a store has clients.
+    #[doc(hidden)]
+    pub fn report_activity(
+        &self,
+        has_clients: bool,
+    ) -> RpcFuture<'_, internal::GetClusterStateResponse> {
         self.call_with_failover(move |channel| {
-            let request = internal::GetClusterStateRequest { cluster_id: self.cluster_id().0 };
+            let request =
+                internal::GetClusterStateRequest { cluster_id: self.cluster_id().0, has_clients };
             async move { PlacementClient::new(channel).get_cluster_state(request).await }
         })
     }

@@ -135,6 +135,8 @@ impl Client {
             position: poll.position.map(|position| position.encode()).unwrap_or_default(),
             with_contents: poll.with_contents,
             accepts_resets: poll.accepts_resets,
+            follows_splits: poll.follows_splits,
+            accepts_large_pages: poll.accepts_large_pages,
             audit_from: poll.audit_from.map(|position| position.encode()).unwrap_or_default(),
         }
     }

@@ -101,7 +101,7 @@ impl TxnRpc<'_> {
         direction: Direction,
         at: ReadAt,
     ) -> Result<TxnResponse, SendError> {
-        self.context.resolved_locks = at.resolved.into_iter().map(|ts| ts.0).collect();
+        self.context.resolved_locks = at.resolved.iter().map(|ts| ts.0).collect();
         // In a reverse scan, `start_key` is the upper bound.
         let (start_key, end_key, reverse) = match direction {
             Direction::Forward => (range.start, range.end, false),
@@ -115,6 +115,7 @@ impl TxnRpc<'_> {
             version: at.version.0,
             key_only: keys_only,
             reverse,
+            tinykv_may_end_early: true,
             ..pb::ScanRequest::default()
         };
 
@@ -123,7 +124,13 @@ impl TxnRpc<'_> {
         if !errors.is_empty() {
             return Ok(TxnResponse::rejected(errors));
         }
-        Ok(pairs_before_lock(response.pairs)?)
+
+        let mut page = pairs_before_lock(response.pairs)?;
+        if !response.tinykv_resume_key.is_empty() {
+            // `left` names only the first unread key. The call knows the rest of the range.
+            page.left = Some(Box::new(Command::Get { key: response.tinykv_resume_key, at }));
+        }
+        Ok(page)
     }
 
     async fn prewrite(self, prewrite: Prewrite) -> Result<TxnResponse, SendError> {

@@ -215,9 +215,14 @@ pub(crate) fn absorb(
         }
         (Command::Scan { range, limit, .. }, Reply::Pairs(pairs)) => {
             let mut rest = command.clone();
-            let locked = errors.iter().find_map(key_of);
-            let has_more = advance_scan(&mut rest, range, *limit, &pairs, locked.as_ref())?;
-            if has_more && locked.is_some() {
+            let resume_key = match response.left.map(|left| *left) {
+                Some(Command::Get { key, .. }) if range.contains(&key) => Some(key),
+                Some(_) => return Err("the scan resumes outside its range".to_owned()),
+                None => None,
+            };
+            let unread = errors.iter().find_map(key_of).or(resume_key);
+            let has_more = advance_scan(&mut rest, range, *limit, &pairs, unread.as_ref())?;
+            if has_more && unread.is_some() {
                 unfinished = Some(rest);
             } else if has_more {
                 next = Some(rest);
@@ -262,26 +267,26 @@ pub(crate) fn absorb(
     Ok(next)
 }
 
-/// Advances `scan` past one page of `pairs`, which was read from `page_range`. `locked` is the
-/// first locked key of the page. Returns whether the scan has more to read.
+/// Advances `scan` past one page of `pairs`, which was read from `page_range`. `unread` is the
+/// key at which a lock or the store's time limit has ended the page. Returns whether the scan has
+/// more to read.
 fn advance_scan(
     scan: &mut Command,
     page_range: &KeyRange,
     page_size: usize,
     pairs: &[Pair],
-    locked: Option<&Bytes>,
+    unread: Option<&Bytes>,
 ) -> Result<bool, String> {
     let Command::Scan { range, limit, direction, .. } = scan else { return Ok(false) };
-    let Some(locked) = locked else {
+    let Some(unread) = unread else {
         return raw::after_page((range, limit, *direction), page_range, page_size, pairs);
     };
 
-    // The pairs before the first lock have been read, so resume at the lock.
     raw::check_page(page_range, page_size, *direction, pairs)?;
     *limit -= pairs.len();
     match direction {
-        Direction::Forward => range.start = locked.clone(),
-        Direction::Reverse => range.end = successor(locked),
+        Direction::Forward => range.start = unread.clone(),
+        Direction::Reverse => range.end = successor(unread),
     }
     Ok(true)
 }

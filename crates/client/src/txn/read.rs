@@ -102,7 +102,12 @@ impl Read {
 
         let version = self.read_at().map(|at| at.version).unwrap_or_default();
         if !self.is_looking_ahead {
-            self.remaining = response.left.map(|unfinished| *unfinished);
+            // A scan that the store has ended early has made progress, so its timeout starts again.
+            let left = response.left.map(|unfinished| *unfinished);
+            if response.errors.is_empty() && left != self.remaining {
+                self.budget.start(now);
+            }
+            self.remaining = left;
         }
 
         let mut locks = Vec::new();

@@ -227,6 +227,10 @@ impl<M: StateMachine> Applier<M> {
             epoch: RegionEpoch { version: newest + 1, ..old.epoch },
             ..old.clone()
         });
+        let successor = [(&*region, target.applied.index)];
+        self.machine.on_version_end(old, target.applied, &successor);
+        self.machine.on_version_end(source, absorbed.applied, &successor);
+
         target.region = region.clone();
         target.merge = None;
         self.put_region(&region);

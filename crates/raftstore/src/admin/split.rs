@@ -91,6 +91,10 @@ impl<M: StateMachine> Applier<M> {
         self.machine.on_split(&parent.range, &regions, &mut changes)?;
         changes.finish()?;
 
+        let mut successors = Vec::from_iter(regions.iter().map(|region| (region, FIRST_INDEX)));
+        successors[0].1 = replica.applied.index;
+        self.machine.on_version_end(&parent, replica.applied, &successors);
+
         // Shrink the parent.
         let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
         replica.region = shared[0].clone();

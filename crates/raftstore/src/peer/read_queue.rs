@@ -21,6 +21,9 @@ use crate::{
 /// allowances for distance and a slow disk. A follower that keeps up needs a few milliseconds.
 const APPLY_WAIT_TICKS: u32 = 5;
 
+/// The limit on the allowance for a slow disk. The leader can serve the read without any fsync.
+const FSYNC_WAIT_TICKS_MAX: u32 = 15;
+
 /// A pending read.
 #[derive(Debug)]
 struct Read {
@@ -142,7 +145,8 @@ impl Peer {
             read.round_trip_ticks += 1;
         }
         if !self.is_leader() {
-            let wait_ticks = APPLY_WAIT_TICKS + self.node.fsync_allowance();
+            let wait_ticks =
+                APPLY_WAIT_TICKS + self.node.fsync_allowance().min(FSYNC_WAIT_TICKS_MAX);
             for (index, read) in &mut self.reads.confirmed {
                 read.apply_ticks += 1;
                 // Flow control may delay the entries by one round trip, and their commit by another.

@@ -109,6 +109,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::LightClients(has_any)));
     }
 
+    /// See [`Input::Idle`].
+    pub fn set_idle(&self, is_idle: bool) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::Idle(is_idle)));
+    }
+
     /// See [`Input::ThrottleScans`].
     pub fn throttle_scans(&self, is_throttled: bool) {
         self.inbox.push_unbounded(InboxItem::Input(Input::ThrottleScans(is_throttled)));
@@ -201,6 +206,10 @@ where
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
         self.inbox.push_unbounded(InboxItem::Input(Input::SnapshotSent { region_id, to, arrived }));
+    }
+
+    fn snapshot_too_large(&self, region_id: RegionId, epoch: RegionEpoch) {
+        self.admin(region_id, epoch, RequestKind::SplitHalf);
     }
 
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {

@@ -2,15 +2,18 @@
 //! store's outputs.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     panic::{self, AssertUnwindSafe},
-    sync::Arc,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     task::Waker,
     time::Duration,
 };
 
 use runtime::{Clock, blocking, task::CpuTimes};
-use types::{RegionError, limits};
+use types::{PeerId, RegionError, RegionId, limits};
 
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
@@ -86,6 +89,8 @@ pub(super) struct PollState<W> {
     /// The messages to send at the end of this loop iteration.
     outbox: Vec<StoreMessage>,
     wakers: Vec<Waker>,
+    /// Cancels the outgoing snapshots, by region and recipient.
+    cancel_flags: BTreeMap<(RegionId, PeerId), Weak<AtomicBool>>,
     work: Vec<Work>,
     apply_delay: ApplyDelay,
     group_commit: GroupCommit,
@@ -113,6 +118,7 @@ impl<W> PollState<W> {
             applying: 0,
             outbox: Vec::new(),
             wakers: Vec::new(),
+            cancel_flags: BTreeMap::new(),
             work: Vec::new(),
             apply_delay: ApplyDelay::default(),
             group_commit: GroupCommit::new(group_commit_delay_max),
@@ -218,6 +224,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
         }
 
+        for region_id in self.snapshots.take_progress() {
+            self.store.step(Input::SnapshotProgress(region_id))?;
+        }
         for _ in 0..ticks {
             self.state.ticks.record_tick(now);
             self.store.step(Input::Tick)?;
@@ -382,6 +391,13 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::DeleteReceivedSnapshot { region_id, applied } => {
                 self.jobs.submit(Job::DeleteReceivedSnapshot { region_id, applied });
             }
+            Output::CancelSnapshot { region_id, to } => {
+                if let Some(flag) =
+                    self.state.cancel_flags.get(&(region_id, to)).and_then(Weak::upgrade)
+                {
+                    flag.store(true, Ordering::Relaxed);
+                }
+            }
             Output::DeleteGeneratedSnapshot { region_id, applied } => {
                 self.jobs.submit(Job::DeleteGeneratedSnapshot { region_id, applied });
             }
@@ -447,7 +463,12 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
     fn send_snapshot(&mut self, message: Box<StoreMessage>, descriptor: &Descriptor) {
         match self.snapshots.send(descriptor) {
-            Ok(data) => self.transport.send_snapshot(message, data),
+            Ok(data) => {
+                let flags = &mut self.state.cancel_flags;
+                flags.retain(|_, flag| flag.strong_count() > 0);
+                flags.insert((message.region_id, message.to.id), data.cancel_flag());
+                self.transport.send_snapshot(message, data);
+            }
             Err(error) => {
                 let region_id = message.region_id;
                 self.events.snapshot_failed(region_id, &error);

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::mpsc};
 
-use types::{PeerId, RegionId};
+use types::{PeerId, RegionEpoch, RegionId};
 
 use crate::{
     message::StoreMessage,
@@ -37,6 +37,9 @@ pub trait Inbox: fmt::Debug + Send + Sync {
 
     /// Reports whether a snapshot reached its recipient.
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool);
+
+    /// Reports that a recipient has room only for parts of the region, which should therefore split.
+    fn snapshot_too_large(&self, region_id: RegionId, epoch: RegionEpoch);
 
     /// Reports that a message to `peer` could not be sent.
     fn unreachable(&self, region_id: RegionId, peer: PeerId);

@@ -4,10 +4,10 @@
 //! Otherwise, or if the engine has no staging, they go into the snapshot's file. The file is renamed
 //! last, so a file with its final name stands for a complete and durable snapshot.
 
-use std::{fmt, path::PathBuf};
+use std::{collections::BTreeSet, fmt, path::PathBuf};
 
 use engine::Stager;
-use types::{codec::DecodeError, limits};
+use types::{RegionId, codec::DecodeError, limits};
 
 use super::{
     Descriptor, Incoming, Preemption, SnapshotId, Snapshots,
@@ -49,6 +49,16 @@ pub enum Rejection {
         /// The free space that no other transfer has reserved.
         available: u64,
     },
+}
+
+impl Rejection {
+    /// Returns whether the store could take the region in parts. The first part frees the space of
+    /// the whole old replica, and each part shrinks by compression before the next one arrives.
+    pub fn asks_for_split(self, snapshot_bytes: u64) -> bool {
+        // Smaller parts would be merged again.
+        const PART_BYTES_MIN: u64 = 24 << 20;
+        matches!(self, Rejection::NoSpace { available, .. } if available.min(snapshot_bytes) >= 2 * PART_BYTES_MIN)
+    }
 }
 
 /// The reason why a snapshot was not received. None of these errors stops the store.
@@ -95,6 +105,11 @@ impl Snapshots {
         })
     }
 
+    /// Returns the regions of which bytes have arrived since the last call.
+    pub fn take_progress(&self) -> BTreeSet<RegionId> {
+        std::mem::take(&mut self.progress.lock())
+    }
+
     /// Receives a snapshot from memory, for a driver without a real network.
     pub fn receive_all(&self, descriptor: &Descriptor, bytes: &[u8]) -> Result<()> {
         let mut receiving = self.receive(descriptor)?;
@@ -126,6 +141,8 @@ impl Receiving {
         if self.stager.is_none() {
             self.file.append(bytes)?;
         }
+
+        self.claim.snapshots.progress.lock().insert(self.descriptor.region.id);
 
         let before = self.received_bytes;
         self.received_bytes += bytes.len() as u64;

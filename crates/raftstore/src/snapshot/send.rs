@@ -1,7 +1,14 @@
 //! The sending side of snapshots. Generating a snapshot only pins an engine snapshot, and the
 //! transfer encodes the records as it needs them.
 
-use std::{fmt, io, sync::Arc};
+use std::{
+    fmt, io,
+    path::Path,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use engine::{Iter, Snapshot};
 use types::{Bytes, Cf, FeatureLevel, RegionId};
@@ -44,7 +51,12 @@ impl Snapshots {
         let pinned = self.generated.lock().get(&descriptor.id()).cloned();
         let pinned = pinned.ok_or_else(|| super::io(&self.dir, io::ErrorKind::NotFound.into()))?;
         let encoder = Encoder::new(pinned);
-        Ok(Sending { descriptor: descriptor.clone(), encoder, record: Bytes::new() })
+        Ok(Sending {
+            descriptor: descriptor.clone(),
+            encoder,
+            record: Bytes::new(),
+            is_cancelled: Arc::default(),
+        })
     }
 
     /// Releases a snapshot that this store generated.
@@ -83,6 +95,7 @@ pub struct Sending {
     encoder: Encoder,
     /// The unread rest of the current record.
     record: Bytes,
+    is_cancelled: Arc<AtomicBool>,
 }
 
 impl Sending {
@@ -91,11 +104,20 @@ impl Sending {
         &self.descriptor
     }
 
+    /// Returns a flag that makes the next read fail.
+    pub(crate) fn cancel_flag(&self) -> Weak<AtomicBool> {
+        Arc::downgrade(&self.is_cancelled)
+    }
+
     /// Reads up to `max` further bytes. Returns an empty buffer at the end of the snapshot.
     ///
     /// # Errors
     /// Returns an error if reading the engine fails. The transfer must then be aborted.
     pub fn read(&mut self, max: usize) -> Result<Bytes> {
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            let reason = "the recipient was removed, or the leader has changed";
+            return Err(super::io(Path::new("an obsolete snapshot"), io::Error::other(reason)));
+        }
         if self.record.is_empty() {
             self.record = self.encoder.next_record()?.unwrap_or_default();
         }

@@ -43,6 +43,8 @@ pub struct StoreHealth {
     pub corrupt_count: usize,
     /// The number of corrupt replicas that were rebuilt since the store started.
     pub rebuilt_replicas: u64,
+    /// The number of snapshots of which bytes have arrived recently.
+    pub receiving_snapshots: usize,
     /// The stores that share a region with this store, and do not respond.
     pub unreachable_stores: Vec<StoreId>,
     /// The last round trip to each store that shares a region with this store, in whole ticks.
@@ -74,6 +76,7 @@ impl<A> Store<A> {
             corrupt_regions: self.local_status.corrupt_regions.clone(),
             corrupt_count: self.repairs.corrupt.len(),
             rebuilt_replicas: self.repairs.rebuilt,
+            receiving_snapshots: self.watchdog.receiving_snapshots(),
             unreachable_stores: self.cx.links.down_stores(&self.cx.config, self.cx.ticks, partners),
             round_trip_ticks: self.cx.links.round_trips(),
             log_bytes: self.cx.log.statistics().disk_bytes,

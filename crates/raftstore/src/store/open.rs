@@ -53,6 +53,30 @@ pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     Ok(())
 }
 
+/// Gives each replica whose log ends before its applied index an empty log there. Returns the number
+/// of such replicas. They forget their votes and their later entries, so this is for unsafe recovery.
+///
+/// # Errors
+/// Returns an error if the engine or the log fails.
+pub fn reset_lost_logs(engine: &dyn Engine, log: &RaftLog) -> Result<usize> {
+    let snapshot = engine.snapshot()?;
+    let mut count = 0;
+    for state::RegionState { state, region } in state::region_states(&*snapshot)? {
+        let Some(ApplyState { index, term }) = state::apply_state(&*snapshot, region.id)? else {
+            continue;
+        };
+        let last_index = log.bounds(region.id.0).map_or(0, |bounds| bounds.last_index);
+        if state == PeerState::Normal && last_index < index {
+            let mut batch = LogBatch::new();
+            batch.reset(region.id.0, index, term);
+            batch.put_state(region.id.0, raft::HardState { term, vote: 0, commit: index }.encode());
+            log.append(batch)?;
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
 /// Tombstones the source of each merge whose target was installing a snapshot from after the merge.
 /// The target resumes the installation, and [`Store::sweep`] deletes the source's other keys.
 fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots) -> Result<()> {
@@ -331,7 +355,7 @@ impl<A> Store<A> {
         let base = bounds.map_or(0, |bounds| bounds.base_index);
         if base < FIRST_INDEX {
             if applied.index != FIRST_INDEX {
-                return Err(Error::Gap { region: region_id, applied: applied.index, base });
+                return Err(Error::LogMissing { region: region_id, applied: applied.index });
             }
             self.cx.log.append(initial_log(region_id, self.cx.log.state(region_id.0)))?;
         }
@@ -352,8 +376,7 @@ impl<A> Store<A> {
             && base >= FIRST_INDEX
             && bounds.last_index < applied.index
         {
-            let last = bounds.last_index;
-            return Err(Error::Gap { region: region_id, applied: applied.index, base: last });
+            return Err(Error::LogMissing { region: region_id, applied: applied.index });
         }
 
         self.restore_peer(region, local_peer, applied)

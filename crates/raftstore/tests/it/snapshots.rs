@@ -1,7 +1,12 @@
 //! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
 use crate::common::{config, converge, must_change_region, must_put, random_steps_until, ticks};
-use raftstore::{StoreConfig, snapshot::Descriptor, store::RequestKind, testing::Cluster};
+use raftstore::{
+    StoreConfig,
+    snapshot::Descriptor,
+    store::{Input, RequestKind},
+    testing::Cluster,
+};
 use runtime::Fs;
 use types::{Cf, KeyRange, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
@@ -456,4 +461,44 @@ fn crash_during_a_rebuild_loses_no_data() {
         ticks(&mut cluster, 50);
         converge(&mut cluster);
     }
+}
+
+#[test]
+fn slow_snapshot_is_healthy_while_it_arrives_and_ends_with_its_recipient() {
+    let mut cluster = Cluster::new(1, 2, 1, config());
+    let learner = Peer { id: PeerId(900), store_id: StoreId(2), role: PeerRole::Learner };
+    let set_role = |cluster: &mut Cluster, role| {
+        must_change_region(cluster, "a", |_, _| RequestKind::ConfChange {
+            changes: vec![(role, learner)],
+        })[0]
+            .id
+    };
+    cluster.slow_receivers.insert(learner.store_id);
+    let region_id = set_role(&mut cluster, Some(PeerRole::Learner));
+
+    let problems = |cluster: &Cluster| cluster.nodes[&learner.store_id].store.health().problems;
+    for _ in 0..10 {
+        cluster.input(learner.store_id, Input::SnapshotProgress(region_id));
+        ticks(&mut cluster, 50);
+        assert_eq!(problems(&cluster), []);
+    }
+    ticks(&mut cluster, 200);
+    assert_ne!(problems(&cluster), []);
+    assert_eq!(cluster.cancelled_snapshots, []);
+
+    set_role(&mut cluster, None);
+    ticks(&mut cluster, 5);
+    assert_eq!(cluster.cancelled_snapshots, [(region_id, learner.id)]);
+}
+
+#[test]
+fn store_with_room_for_parts_of_a_region_asks_for_a_split() {
+    let asks = |free_mib: u64, mib: u64| {
+        let rejection = raftstore::snapshot::Rejection::NoSpace {
+            needed: mib << 20,
+            available: free_mib << 20,
+        };
+        rejection.asks_for_split(mib << 20)
+    };
+    assert_eq!([asks(259, 340), asks(10, 340), asks(60, 40)], [true, false, false]);
 }

@@ -24,14 +24,18 @@ use proto::{
     internal::{CheckStopRequest, CheckStopResponse, verify_client::VerifyClient},
     metapb,
 };
-use scheduler::{Store, StoreFilter, StoreState};
+use scheduler::{Store, StoreFilter, StoreInfo, StoreState};
 use serde_json::Value;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout},
 };
 use tonic::transport::Channel;
-use types::{KeyRange, Region, health::STALL_THRESHOLD, parse::address::Address};
+use types::{
+    KeyRange, Region,
+    health::{ProblemKind, STALL_THRESHOLD},
+    parse::address::Address,
+};
 
 use self::evidence::{Evidence, Reason, ReasonCode, StoreFailure};
 use super::{ApiError, call_core};
@@ -63,8 +67,8 @@ pub(super) async fn check(
         return Err(ApiError::bad_request("no store, scheduler or host given"));
     }
     let _permit = CHECKS.acquire().await;
-    let stores = call_core(&pd, |scheduler, _| scheduler.all_stores(StoreFilter::All)).await?;
-    let stores: Vec<Store> = stores.into_iter().map(|info| info.store).collect();
+    let infos = call_core(&pd, |scheduler, _| scheduler.all_stores(StoreFilter::All)).await?;
+    let stores: Vec<Store> = infos.iter().map(|info| info.store.clone()).collect();
     let members = pd.members()?.0;
 
     let mut stopping_stores = BTreeMap::new();
@@ -103,12 +107,38 @@ pub(super) async fn check(
         reasons.extend(check_members(&pd, stopping_members.keys().copied().collect()).await?);
     }
 
+    for info in infos.iter().filter(|info| store_lacks_files(info)) {
+        reasons.extend(stopping_stores.get(&info.store.id.0).map(|it| Reason::missing_files(it)));
+    }
+    for member in &members {
+        if let Some(node) = stopping_members.get(&member.id)
+            && member_lacks_files(&pd, member).await
+        {
+            reasons.push(Reason::missing_files(node));
+        }
+    }
+
     let ok = reasons.is_empty();
     let nodes = stopping_stores.into_values().chain(stopping_members.into_values()).collect();
     let status = if ok { StatusCode::OK } else { StatusCode::CONFLICT };
     let (codes, reasons) =
         reasons.into_iter().map(|it| (it.code.name().to_owned(), it.text)).unzip();
     Ok((status, Json(StopVerdict { ok, nodes, reasons, codes })))
+}
+
+fn store_lacks_files(info: &StoreInfo) -> bool {
+    let mut problems = info.stats.iter().flat_map(|stats| &stats.health.problems).flatten();
+    info.store.state != StoreState::Tombstone
+        && problems.any(|it| it.kind == ProblemKind::MissingFiles)
+}
+
+/// A member that does not respond may already be down, and can always be stopped.
+async fn member_lacks_files(pd: &PdService, member: &Member) -> bool {
+    if member.id == pd.member().id {
+        return pd.lacks_files();
+    }
+    let response = timeout(RETRY_TIME, introduce(&member.client_address, pd.security())).await;
+    matches!(response, Ok(Some(response)) if response.lacks_files)
 }
 
 /// Returns whether `address` has this host. A DNS name also matches its first label.

@@ -27,6 +27,7 @@ pub(crate) struct MembersService {
     local_member: LocalMember,
     keys: KeyWatch,
     settings: mixes::Values,
+    files: std::sync::Arc<runtime::file_guard::FileGuard>,
     phase: watch::Receiver<Phase>,
 }
 
@@ -35,9 +36,15 @@ impl MembersService {
         local_member: LocalMember,
         keys: KeyWatch,
         config: &config::Config,
-        phase: watch::Receiver<Phase>,
+        process: &rpc::process::Process,
     ) -> MembersService {
-        MembersService { local_member, keys, settings: mixes::member_values(config), phase }
+        MembersService {
+            local_member,
+            keys,
+            settings: mixes::member_values(config),
+            files: process.files.clone(),
+            phase: process.phase(),
+        }
     }
 
     /// Validates the hello message that opens a stream. The sender must be a member of this
@@ -205,6 +212,7 @@ impl Members for MembersService {
             member_addresses: self.local_member.addresses(),
             is_disk_full: self.local_member.scheduler.is_disk_full(),
             is_at_connection_limit: rpc::net::connections::CONNECTIONS.statistics().is_near_limit(),
+            lacks_files: self.files.lacks_files(),
             disk_delay_ms: crate::monitoring::member_disk::delay_ms(&self.local_member.scheduler),
             is_encrypted: self.local_member.scheduler.is_encrypted(),
             master_key: self.keys.master_key(),

@@ -54,6 +54,8 @@ pub struct PdService {
     start_timestamp_s: u64,
     security: Security,
     phase: watch::Receiver<Phase>,
+    pub(super) activity: Arc<super::activity::Activity>,
+    files: Arc<runtime::file_guard::FileGuard>,
     streams: Streams,
     leader_channel: members::LeaderChannel,
     /// The quota for the member's unsent gRPC responses. The members of a process do not share it,
@@ -133,6 +135,8 @@ impl PdService {
         let phase = process.phase();
         let (streams, leader_channel) = Default::default();
         PdService {
+            activity: Default::default(),
+            files: process.files.clone(),
             memory: MemoryQuota::new(process.response_quota.bytes_max()),
             scheduler,
             cluster_id,
@@ -266,6 +270,11 @@ impl PdService {
         }
     }
 
+    /// Returns true if a file that this member needs to start again is missing.
+    pub(crate) fn lacks_files(&self) -> bool {
+        self.files.lacks_files()
+    }
+
     fn error_header(
         &self,
         kind: pdpb::ErrorType,
@@ -279,6 +288,8 @@ impl PdService {
 impl PdService {
     async fn on_tso(&self, request: pdpb::TsoRequest) -> Result<pdpb::TsoResponse, Status> {
         self.check_header(&request.header)?;
+        // Stores fetch their own timestamps with `GetMinTS`.
+        self.activity.on_client();
         let timestamp = self.scheduler.tso(request.count).await.map_err(status)?;
         Ok(pdpb::TsoResponse {
             header: self.header(),

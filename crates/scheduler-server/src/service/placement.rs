@@ -66,9 +66,12 @@ impl Placement for PlacementService {
         &self,
         request: Request<GetClusterStateRequest>,
     ) -> Result<Response<GetClusterStateResponse>, Status> {
-        let requested = request.into_inner().cluster_id;
-        if requested != 0 {
-            self.pd.check_cluster(requested)?;
+        let GetClusterStateRequest { cluster_id, has_clients } = request.into_inner();
+        if cluster_id != 0 {
+            self.pd.check_cluster(cluster_id)?;
+        }
+        if has_clients {
+            self.pd.activity.on_client();
         }
 
         let state = self.scheduler.run(|scheduler, now| {
@@ -92,6 +95,8 @@ impl Placement for PlacementService {
                 api_mode_undecided: scheduler.can_choose_api_mode(),
                 key_mode_releasing: scheduler.is_releasing_key_mode(now),
                 timestamp_offset_ms: scheduler.timestamp_offset_ms(now),
+                is_idle: self.pd.activity.is_idle(now.monotonic),
+                region_split_bytes: scheduler.region_split_bytes().unwrap_or(0),
             };
             Ok(scheduler::Response { value, after })
         });

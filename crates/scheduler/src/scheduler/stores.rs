@@ -127,6 +127,11 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
+    /// Returns the lowest split size that a store has reported.
+    pub fn region_split_bytes(&self) -> Option<u64> {
+        self.stores.region_split_bytes()
+    }
+
     /// Records the thresholds at which a store splits regions. Until a store has reported them,
     /// [`ScheduleConfig::split_thresholds`](crate::ScheduleConfig::split_thresholds) applies.
     pub fn set_split_thresholds(&mut self, store: StoreId, thresholds: SplitThresholds) {

@@ -351,3 +351,44 @@ async fn invalid_ranges_and_foreign_cursors_are_rejected() {
         assert_eq!(error.code(), Code::InvalidRequest);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn destroyed_range_resends_no_other_keys() {
+    let (server, client) = start(ApiMode::V1).await;
+    commit(&client, "abmyz", "1").await;
+    let options = options(KeyMode::Txn, KeyRange::all());
+    let mut consumer = Consumer::start(&client, options, Start::Snapshot).await;
+    let started_at = client.timestamp().await.unwrap();
+
+    // The second request finds the range empty.
+    for _ in 0..2 {
+        let request =
+            UnsafeDestroyRangeRequest { start_key: "m".into(), end_key: "n".into(), context: None };
+        let response = tikv(&server).await.unsafe_destroy_range(request).await.unwrap();
+        assert_eq!(response.into_inner().error, "");
+        consumer.read_without_restarts().await;
+        assert_eq!((consumer.copy.len(), consumer.changes, consumer.resets), (4, 5, 2));
+        assert_eq!(client.range_deletions(started_at).await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_transaction_and_split_scan_only_the_keys_that_move() {
+    let (server, client) = start(ApiMode::V1).await;
+    commit(&client, "abcdefghz", "1").await;
+    let options = options(KeyMode::Txn, KeyRange::all());
+    let mut consumer = Consumer::start(&client, options, Start::Snapshot).await;
+    let scanned = || metric(&server, "tinykv_feed_scanned_records_total");
+    let before = scanned().await;
+
+    commit(&client, "abcdez", "2").await;
+    split_at(&client, &[types::key::encode(b"y")]).await;
+    assert_eq!(consumer.catch_up().await, "a=2 b=2 c=2 d=2 e=2 f=1 g=1 h=1 z=2");
+    assert_eq!(scanned().await - before, 2.0);
+
+    // A scan confirms the digest.
+    let (ts, digest) = consumer.checkpoint;
+    consumer.restart(Start::After { ts, digest }).await;
+    consumer.catch_up().await;
+    assert_eq!((consumer.changes, consumer.resets), (15, 1));
+}

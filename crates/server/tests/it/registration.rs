@@ -141,7 +141,7 @@ async fn feature_level_can_be_read_and_raised_over_http() {
     // assumes that they support only feature level 1.
     drop(crate::placement::bootstrap_three_stores(&scheduler).await);
     let levels = get(&scheduler, PATH).await;
-    assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(7)));
+    assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(8)));
     assert_eq!(levels["stores"][0]["knows"], 1);
     let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
     let (status, why) = raise("").await;

@@ -16,7 +16,7 @@ use testkit::{
 };
 use types::{ApiMode, Code, KeyRange, key, limits};
 
-use crate::common::{cluster, context, tikv, txn_at};
+use crate::common::{cluster, context, metric, tikv, txn_at};
 
 #[tokio::test]
 async fn delete_range_removes_versions_and_locks() {
@@ -222,4 +222,27 @@ async fn transactional_cluster_encodes_split_keys_despite_raw_flag() {
     };
     let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
     assert_eq!(response.regions[1].start_key, key::encode(b"m"));
+}
+
+#[tokio::test]
+async fn delete_range_needs_few_raft_entries() {
+    let server = cluster(ApiMode::V1).await;
+    let mut txn = txn_at(&server, b"a").await;
+    let client = patient::connect([server.ready().scheduler.unwrap().to_string()]).await;
+    let mut load = client.txn().begin().await.unwrap();
+    for number in 0..8000 {
+        load.put(format!("k{number}"), "v").await.unwrap();
+    }
+    load.commit().await.unwrap();
+    assert_eq!(
+        client.txn().begin().await.unwrap().scan(KeyRange::all(), 9000).await.unwrap().len(),
+        8000
+    );
+
+    let commands = || metric(&server, "tinykv_storage_commands_total");
+    let before = commands().await;
+    let request = DeleteRangeRequest { context: Some(txn.context.clone()), ..Default::default() };
+    txn.client.kv_delete_range(request).await.unwrap();
+    assert!(commands().await - before < 16.0);
+    assert!(txn.scan(u64::MAX).await.is_empty());
 }

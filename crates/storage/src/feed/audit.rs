@@ -4,7 +4,7 @@
 //! consumer resets those pages instead of the whole range.
 
 use engine::ColumnFamily;
-use txn::{Key, Write, layout::split_version};
+use txn::{Write, layout::split_version};
 use types::{
     Bytes, Cf, KeyRange, Modify,
     changes::{Audit, Position},
@@ -16,28 +16,33 @@ use super::{
     PageReader,
     log::{Stop, Visit},
 };
-use crate::value::undecodable;
+use crate::{command::Command, value::undecodable};
 
 impl PageReader<'_> {
     /// Returns what the log proves about the next page, and the key at which that page must end.
     pub(super) fn audit(&mut self) -> txn::Result<(Audit, Option<Bytes>)> {
         let poll = self.poll;
         let from = poll.audit_from.or(poll.position).filter(|_| poll.accepts_resets);
-        let Some(from) = self.valid(from) else { return Ok((Audit::None, None)) };
+        let path = from.and_then(|it| self.path_from(Position { index: it.applied_index, ..it }));
+        let Some(path) = path else { return Ok((Audit::None, None)) };
 
-        // The first and last deleted record of the entry that starts lowest.
-        let mut lowest: Option<(Bytes, Bytes)> = None;
-        let from = Position { index: from.applied_index, ..from };
-        let stop = self.visit_log(from, |reader, _, command| {
-            let Some(deleted) = reader.deleted_records(command.changes()) else {
+        // The stored keys that the lowest deletion spans.
+        let mut lowest: Option<KeyRange> = None;
+        let stop = self.visit_log(&path, |reader, _, command| {
+            let span = if let Command::Destroyed(range) = &command {
+                Some(range.intersect(reader.stored))
+            } else if let Some(keys) = reader.deleted_keys(command.changes()) {
+                let bounds = keys.iter().min().zip(keys.iter().max());
+                bounds
+                    .map(|(first, last)| KeyRange::new(first.to_vec(), engine::past_versions(last)))
+            } else {
                 return Ok(Visit::NeedsScan);
             };
-            let span = deleted.iter().min().cloned().zip(deleted.iter().max().cloned());
-            lowest = lowest.take().into_iter().chain(span).min();
+            lowest = lowest.take().into_iter().chain(span).min_by(|a, b| a.start.cmp(&b.start));
             Ok(Visit::Continue)
         })?;
 
-        let (first, last) = match (stop, lowest) {
+        let deleted = match (stop, lowest) {
             (Stop::AtEnd, Some(span)) => span,
             (Stop::AtEnd, None) if poll.audit_from.is_some() => return Ok((Audit::Intact, None)),
             _ => return Ok((Audit::None, None)),
@@ -45,31 +50,31 @@ impl PageReader<'_> {
 
         // A page of deleted keys extends to the surviving keys on both sides. It thus covers the
         // requested range, although the deletion takes many entries.
-        let before = KeyRange::new(self.stored.start.clone(), key::encode(&user_key(&first)?));
-        let mut records = self.snapshot.scan(ColumnFamily::Write, &before)?;
-        records.seek_to_last()?;
-        if first != last && mutant!("feed_audit_misses_first_key") {
-            return Ok((Audit::Intact, Some(key::successor(&user_key(&first)?))));
+        if mutant!("feed_audit_misses_first_key")
+            && deleted.end != engine::past_versions(&deleted.start)
+            && let Some(first) = key::decode_exact(&deleted.start)
+        {
+            return Ok((Audit::Intact, Some(key::successor(&first))));
         }
-        if records.valid() {
+        let mut records = self.snapshot.scan(ColumnFamily::Write, self.stored)?;
+        if deleted.start > self.stored.start && records.seek_for_prev(&deleted.start)? {
             return Ok((Audit::Intact, Some(key::successor(&user_key(records.key())?))));
         }
 
-        let mut records = self.snapshot.scan(ColumnFamily::Write, self.stored)?;
-        records.seek(&Key::new(user_key(&last)?).versions().end)?;
-        Ok((Audit::Deleted, records.valid().then(|| user_key(records.key())).transpose()?))
+        let has_next = !deleted.end.is_empty() && records.seek(&deleted.end)?;
+        Ok((Audit::Deleted, has_next.then(|| user_key(records.key())).transpose()?))
     }
 
-    /// Returns the commit records that `changes` delete in the polled range, or `None` if the
-    /// changes may rewrite history in another way.
-    fn deleted_records(&self, changes: &[Modify]) -> Option<Vec<Bytes>> {
+    /// Returns the encoded keys whose commit records `changes` delete in the polled range, or `None`
+    /// if the changes may rewrite history in another way.
+    fn deleted_keys<'c>(&self, changes: &'c [Modify]) -> Option<Vec<&'c [u8]>> {
         let mut deleted = Vec::new();
         for change in changes {
             match change {
                 Modify::Delete { cf: Cf::Write, key } if self.stored.contains(key) => {
                     // Before a release of the key mode, the column family may have held raw pairs.
                     user_key(key).ok()?;
-                    deleted.push(key.clone());
+                    deleted.push(split_version(key)?.0);
                 }
                 Modify::Put { cf: Cf::Write, key, value } if self.stored.contains(key) => {
                     Write::view(value).ok().filter(|write| write.ingested_by.is_none())?;

@@ -84,7 +84,7 @@ impl LogCache {
             Err(error) => return Err(to_engine_error(&error.into())),
         };
         let Some(last) = entries.last() else { return Ok(None) };
-        let chunk = Arc::new(Chunk(entries.iter().map(Decoded::new).collect::<Result<_, _>>()?));
+        let chunk = Chunk::decode(&entries)?;
         self.chunks.lock().insert(id(last.index), Arc::clone(&chunk));
         Ok(Some(chunk))
     }
@@ -113,6 +113,10 @@ impl Chunks {
 }
 
 impl Chunk {
+    pub(crate) fn decode(entries: &[LogEntry]) -> engine::Result<Arc<Chunk>> {
+        Ok(Arc::new(Chunk(entries.iter().map(Decoded::new).collect::<Result<_, _>>()?)))
+    }
+
     /// Returns the entries after `index`, up to and including `last_index`.
     pub(crate) fn between(&self, index: u64, last_index: u64) -> &[Decoded] {
         let after = |index| self.0.partition_point(|entry| entry.index <= index);
@@ -146,6 +150,7 @@ impl Decoded {
             Some(Command::RemoveExpired { keys, .. }) => {
                 keys.iter().any(|(cf, key)| has_key(cf, key))
             }
+            Some(Command::Destroyed(destroyed)) => range.overlaps(destroyed),
             Some(Command::Gc { .. } | Command::Check { .. }) | None => false,
         }
     }

@@ -15,6 +15,7 @@ use types::{
 
 use super::{
     PageReader,
+    lineage::Path,
     log::{Stop, Visit},
 };
 use crate::{command::Command, value};
@@ -28,13 +29,13 @@ struct Scanned {
 
 impl PageReader<'_> {
     /// Returns `None` if the poll needs a scan.
-    pub(super) fn raw_from_log(&mut self, position: Position) -> txn::Result<Option<Page>> {
+    pub(super) fn raw_from_log(&mut self, path: &Path) -> txn::Result<Option<Page>> {
         let page_bytes = self.budget.limits.page_bytes;
         let mut page = self.empty_page();
         let mut seen = BTreeSet::new();
         let mut deleted = RangeSet::default();
         let mut bytes = 0;
-        let stop = self.visit_log(position, |reader, _, command| {
+        let stop = self.visit_log(path, |reader, _, command| {
             let (keys, ranges) = reader.touched(command);
             for range in ranges {
                 if !reader.poll.accepts_resets {
@@ -65,7 +66,8 @@ impl PageReader<'_> {
 
         let page = match stop {
             Stop::AtEnd => page,
-            Stop::Full(position) => {
+            Stop::Full(index) => {
+                let position = Position { index, ..self.applied };
                 Page { until: self.poll.since, has_more: true, position, ..page }
             }
             Stop::NeedsScan => return Ok(None),
@@ -147,6 +149,7 @@ impl PageReader<'_> {
             Command::Changes(changes) => (Vec::new(), changes),
             Command::CompareAndSwap(swap) => (vec![(swap.cf, swap.key)], Vec::new()),
             Command::RemoveExpired { keys, .. } => (keys, Vec::new()),
+            Command::Destroyed(range) => return (Vec::new(), vec![range.intersect(self.stored)]),
             Command::Gc { .. } | Command::Check { .. } => (Vec::new(), Vec::new()),
         };
 

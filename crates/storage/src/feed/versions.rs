@@ -15,8 +15,14 @@ use types::{
 
 use super::{
     PageReader,
+    lineage::Path,
     log::{Stop, Visit},
 };
+use crate::command::Command;
+
+/// A page may grow by this factor to hold one whole transaction. A larger transaction is scanned,
+/// which then costs no more than a few times its size in a region of the default size.
+const LARGE_PAGE_FACTOR: usize = 8;
 
 /// The oldest commits that the log names after `since`.
 struct Commits {
@@ -45,7 +51,11 @@ impl From<Option<Page>> for FromLog {
 }
 
 impl PageReader<'_> {
-    pub(super) fn versions_from_log(&mut self, position: Position) -> txn::Result<FromLog> {
+    pub(super) fn versions_from_log(
+        &mut self,
+        position: Position,
+        path: &Path,
+    ) -> txn::Result<FromLog> {
         let mut commits = Commits {
             entries: BTreeMap::new(),
             bytes: 0,
@@ -53,19 +63,32 @@ impl PageReader<'_> {
             until: self.until,
             done_index: self.applied.index,
         };
-        let stop = self.visit_log(position, |reader, index, command| {
+        let mut is_rewritten = false;
+        let stop = self.visit_log(path, |reader, index, command| {
             // GC removes no version that a poll above the safe point needs.
             let mut changes = command.changes().iter();
-            let is_named = changes.all(|change| reader.collect(&mut commits, index, change));
-            Ok(if is_named { Visit::Continue } else { Visit::NeedsScan })
+            is_rewritten |= matches!(command, Command::Destroyed(_))
+                || !changes.all(|change| reader.collect(&mut commits, index, change));
+
+            // A scan also needs the later commits, which another deletion may have erased.
+            let is_done = is_rewritten && !reader.budget.may_scan;
+            Ok(if is_done { Visit::NeedsScan } else { Visit::Continue })
         })?;
-        match stop {
-            Stop::AtEnd => Ok(self.load_versions(commits)?.into()),
-            Stop::NeedsScan if self.budget.may_scan && self.lacks_any(&commits)? => {
-                Ok(FromLog::Erased)
+
+        if matches!(stop, Stop::AtEnd) && !is_rewritten {
+            // The old position stays until the consumer has all commits of the earlier regions.
+            let mut page = self.load_versions(commits)?;
+            if let Some(page) = page.as_mut().filter(|page| page.position.index < path.index) {
+                page.position = position;
             }
-            Stop::Full(_) | Stop::NeedsScan => Ok(FromLog::NeedsScan),
+            return Ok(page.into());
         }
+
+        // After a split or merge, a version is also missing if the applier has rejected its commit.
+        let is_suspect =
+            is_rewritten || (matches!(stop, Stop::NeedsScan) && self.is_current(position));
+        let is_erased = is_suspect && self.budget.may_scan && self.lacks_any(&commits)?;
+        Ok(if is_erased { FromLog::Erased } else { FromLog::NeedsScan })
     }
 
     /// Fills `page` by a scan, and returns the number of records read.
@@ -106,7 +129,10 @@ impl PageReader<'_> {
         let ts = history::visible_from(ts, &write);
         if write.ingested_by.is_some() {
             // A leader of release 0.1.0 can apply an ingest after a poll has passed its timestamp.
-            let is_new = self.poll.position.is_some_and(|position| index > position.applied_index);
+            let is_new = self
+                .poll
+                .position
+                .is_some_and(|it| index > it.applied_index || !self.is_current(it));
             if is_new && ts <= self.poll.since {
                 return false;
             }
@@ -116,9 +142,21 @@ impl PageReader<'_> {
             let Some(key) = key::decode_exact(encoded) else { return false };
             commits.backlog += usize::from(ts <= self.until);
             commits.add(ts, key.into(), index);
-            commits.shrink_to(self.budget.limits.page_bytes);
+            while commits.entries.len() > 1
+                && let Some((&(newest_ts, _), _)) = commits.entries.last_key_value()
+                && commits.bytes > self.page_bytes(commits, newest_ts)
+            {
+                commits.omit_from(newest_ts);
+            }
         }
         true
+    }
+
+    /// Returns the size limit of a page that ends with the commits at `ts`.
+    fn page_bytes(&self, commits: &Commits, ts: TimeStamp) -> usize {
+        let is_oldest = commits.entries.keys().next().is_some_and(|(oldest, _)| *oldest == ts);
+        let factor = if is_oldest && self.poll.accepts_large_pages { LARGE_PAGE_FACTOR } else { 1 };
+        factor * self.budget.limits.page_bytes
     }
 
     /// Looks up the versions of `commits`. Returns `None` if a scan must deliver them.
@@ -127,7 +165,7 @@ impl PageReader<'_> {
         let mut bytes = 0;
         let mut first_omitted = None;
         for (ts, key) in commits.entries.keys() {
-            if bytes >= self.budget.limits.page_bytes {
+            if bytes >= self.page_bytes(&commits, *ts) {
                 first_omitted = Some(*ts);
                 break;
             }
@@ -177,15 +215,6 @@ impl Commits {
             self.bytes += Change::OVERHEAD_BYTES + key.len();
             index
         });
-    }
-
-    fn shrink_to(&mut self, bytes_max: usize) {
-        while self.bytes > bytes_max
-            && self.entries.len() > 1
-            && let Some((&(newest_ts, _), _)) = self.entries.last_key_value()
-        {
-            self.omit_from(newest_ts);
-        }
     }
 
     /// Leaves the commits at and above `ts` to a later poll.

@@ -5,11 +5,6 @@
 //! installation and `UnsafeDestroyRange`. A reader therefore reads their counters before and after
 //! it takes its engine snapshot, and gets no version if such a change may have overlapped.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
-
 use engine::Snapshot;
 use raftstore::{
     shell::Replica,
@@ -45,16 +40,6 @@ struct UnloggedChanges {
     replica: Replica,
     destroys: u64,
 }
-
-/// Counts the range destructions of a store. They are rare, so all regions share the counters.
-#[derive(Debug, Default)]
-pub(super) struct Destroys {
-    started: AtomicU64,
-    finished: AtomicU64,
-}
-
-/// Counts a range destruction as running until the guard is dropped.
-pub(super) struct DestroyGuard(Arc<Destroys>);
 
 impl Storage {
     /// Returns a reader for the data version of a region. Call this before taking the snapshot.
@@ -98,41 +83,5 @@ impl DataVersionReader {
             applied_index: applied.index,
             unlogged,
         }))
-    }
-}
-
-impl Destroys {
-    /// Registers a range destruction. Call this before deleting any key.
-    pub(super) fn start(self: &Arc<Destroys>) -> DestroyGuard {
-        self.started.fetch_add(1, Ordering::SeqCst);
-        DestroyGuard(Arc::clone(self))
-    }
-
-    /// Returns the number of range destructions so far, or `None` if one is running.
-    fn count_if_idle(&self) -> Option<u64> {
-        let finished = self.finished.load(Ordering::SeqCst);
-        (self.started.load(Ordering::SeqCst) == finished).then_some(finished)
-    }
-}
-
-impl Drop for DestroyGuard {
-    fn drop(&mut self) {
-        self.0.finished.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn count_is_unknown_while_any_destruction_runs() {
-        let destroys = Arc::<Destroys>::default();
-        let first = destroys.start();
-        drop(destroys.start());
-        assert_eq!(destroys.count_if_idle(), None);
-
-        drop(first);
-        assert_eq!(destroys.count_if_idle(), Some(2));
     }
 }

@@ -28,6 +28,7 @@ pub struct Driven {
     pub(super) fences: FenceIndex,
     pub(super) consistency: ConsistencyChecks,
     pub(super) empty_ranges: Arc<txn::EmptyRanges>,
+    pub(super) lineage: Arc<crate::feed::lineage::Lineage>,
     pub(super) concurrency: Arc<Concurrency>,
 }
 
@@ -62,13 +63,23 @@ impl Driven {
         let (handle, manual_driver) = ManualDriver::open(views, last_token);
         let safe_point = SafePoint::default();
         let fences = FenceIndex::new(api);
-        let machine = CommandMachine::new(api, safe_point.clone(), fences.clone());
+        let machine = CommandMachine::new(api, safe_point.clone(), fences.clone(), log.clone());
         let consistency = machine.consistency.clone();
         let empty_ranges = Arc::clone(&machine.empty_ranges);
+        let lineage = Arc::clone(&machine.lineage);
         let concurrency = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&concurrency));
         (
-            Driven { handle, log, safe_point, fences, consistency, empty_ranges, concurrency },
+            Driven {
+                handle,
+                log,
+                safe_point,
+                fences,
+                consistency,
+                empty_ranges,
+                lineage,
+                concurrency,
+            },
             Driver { manual_driver, commits },
             EntryApplier(machine),
         )

@@ -5,23 +5,22 @@
 
 mod check;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use engine::{Meter, Snapshot};
-use raftstore::{state, store::RequestKind};
+use raftstore::state;
 use txn::{KeyError, Read, history};
 use types::{
-    ApiMode, KeyMode, KeyRange, Region, RegionId, TimeStamp,
+    ApiMode, KeyMode, KeyRange, Region, TimeStamp,
     changes::{Outcome, Poll, Position, Request},
     marks::{mutant, pause},
     sync::Mutex,
 };
 
-use super::{RaftHandle, ReadTarget, Storage, txn_read::RegionSnapshot};
+use super::{ReadTarget, Storage, txn_read::RegionSnapshot};
 use crate::{
-    ChangeBudget, Error, FeedStatistics, Result, entry,
-    feed::{DESTROY_MARKER, PageReader, cache::LogCache},
-    raw::Routed,
+    ChangeBudget, Error, FeedStatistics, Result,
+    feed::{PageReader, cache::LogCache},
     regions,
 };
 
@@ -38,8 +37,6 @@ pub(super) struct Feeds {
     /// The estimated memory of all [`ChangeWait`]s.
     wait_bytes: Mutex<usize>,
     next_hold_at: Mutex<Duration>,
-    /// The local regions that have lost keys to `UnsafeDestroyRange` since their last poll.
-    destroyed: Mutex<BTreeSet<RegionId>>,
 }
 
 /// The snapshot for one poll. It can be moved to another thread and read more than once.
@@ -86,10 +83,12 @@ impl Storage {
         self.hold_log();
 
         let versions = self.data_version_reader(region.id);
-        self.mark_if_destroyed(&region).await?;
+        let is_marked = self.await_markers(&region).await?;
 
         let mut source = None;
-        if let Some(((snapshot, region), until)) = self.feed_snapshot(key_mode, poll).await? {
+        if is_marked
+            && let Some(((snapshot, region), until)) = self.feed_snapshot(key_mode, poll).await?
+        {
             // Without a data version, the snapshot may not match its applied index.
             let applied = versions
                 .read(&*snapshot, &region)
@@ -159,18 +158,6 @@ impl Storage {
             *next_hold_at = now + HOLD_INTERVAL;
             self.raft().0.hold_log();
         }
-    }
-
-    /// Repeats the marker of [`Feeds::on_destroyed`]. The first proposal may have been lost, or the
-    /// leader may have moved while the stores destroyed the range.
-    async fn mark_if_destroyed(&self, region: &Arc<Region>) -> Result<()> {
-        if self.feeds().destroyed.lock().contains(&region.id) {
-            self.inner()
-                .propose::<u64>(Routed::new(Arc::clone(region), DESTROY_MARKER, true))
-                .await?;
-            self.feeds().destroyed.lock().remove(&region.id);
-        }
-        Ok(())
     }
 
     /// Returns a snapshot and its `until`, if that is above the poll's `since`.
@@ -286,6 +273,7 @@ impl ChangeView {
             snapshot,
             log: inner.replicated().log(),
             cache: &self.storage.feeds().cache,
+            lineage: &inner.replicated().lineage,
             layout: inner.checks().layout,
             poll,
             stored: &self.stored,
@@ -299,32 +287,6 @@ impl ChangeView {
             page.has_more |= until < source.until;
         }
         Ok(outcome)
-    }
-}
-
-impl Feeds {
-    /// Makes feeds scan the regions that overlap a destroyed range. The deletion has bypassed Raft,
-    /// so each leader adds a marker to its log.
-    pub(super) fn on_destroyed(&self, raft: &RaftHandle, range: &KeyRange) {
-        let mut views = raft.views().all();
-        views.retain(|view| view.region.range.overlaps(range));
-
-        let mut destroyed = self.destroyed.lock();
-        destroyed.retain(|region_id| raft.views().find(*region_id).is_some());
-        destroyed.extend(views.iter().map(|view| view.region.id));
-        drop(destroyed);
-
-        for view in views.iter().filter(|view| view.is_leader()) {
-            let marker = RequestKind::Write {
-                first: view.region.range.start.clone(),
-                last: view.region.range.start.clone(),
-                command: entry::encode(&DESTROY_MARKER),
-                term: None,
-                unlogged_locks: Vec::new(),
-                is_urgent: true,
-            };
-            raft.admin(view.region.id, view.region.epoch, marker);
-        }
     }
 }
 

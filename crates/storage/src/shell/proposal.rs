@@ -141,7 +141,7 @@ impl Slot {
         }
     }
 
-    fn poll(&self, cx: &Context<'_>) -> Poll<Result<CommandResult>> {
+    pub(super) fn poll(&self, cx: &Context<'_>) -> Poll<Result<CommandResult>> {
         let mut content = self.content.lock();
         if let Content::Awaited(waker) = &*content
             && waker.will_wake(cx.waker())

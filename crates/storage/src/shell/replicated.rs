@@ -4,7 +4,7 @@
 //! acknowledges all writes in a group commit (docs/internals/walkthroughs/write-path.md).
 
 use std::{
-    fmt, io,
+    fmt,
     path::Path,
     sync::{
         Arc,
@@ -28,19 +28,19 @@ use raftstore::{
 };
 use runtime::{Clock, Rng};
 use types::{
-    ApiMode, Bytes, Cf, ErrorClass, KeyMode, KeyRange, PeerId, Region, RegionEpoch, RegionError,
+    ApiMode, Bytes, ErrorClass, KeyMode, KeyRange, PeerId, Region, RegionEpoch, RegionError,
     RegionId, StoreId, TimeStamp, sync::Mutex,
 };
 
 use super::{
-    data_version::Destroys,
+    destroy::Destroys,
     feed::Feeds,
-    proposal::{Slot, Ticket, undetermined},
+    proposal::{Slot, Ticket},
     storage::LeaderSnapshot,
 };
 use crate::{
-    Error, Result, command::CommandResult, consistency::ConsistencyChecks, entry, identity,
-    key_mode::KeyModeCell, machine::CommandMachine, raw::Routed,
+    Error, Result, command::CommandResult, consistency::ConsistencyChecks, entry,
+    feed::lineage::Lineage, identity, key_mode::KeyModeCell, machine::CommandMachine, raw::Routed,
 };
 
 /// The components of a replicated store, other than its engine.
@@ -94,6 +94,11 @@ impl RaftHandle {
     /// called on completion.
     pub fn transfer_leaders(&self, stopping: Vec<StoreId>) {
         self.0.drain_leaders(stopping);
+    }
+
+    /// Sets whether no client uses the cluster.
+    pub fn set_idle(&self, is_idle: bool) {
+        self.0.set_idle(is_idle);
     }
 
     /// Sets whether other stores should lead this store's regions.
@@ -174,6 +179,10 @@ impl Inbox for RaftHandle {
         self.0.snapshot_sent(region_id, to, arrived);
     }
 
+    fn snapshot_too_large(&self, region_id: RegionId, epoch: RegionEpoch) {
+        self.0.snapshot_too_large(region_id, epoch);
+    }
+
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {
         self.0.unreachable(region_id, peer);
     }
@@ -196,7 +205,8 @@ pub(super) struct Replicated {
     pub(super) consistency: ConsistencyChecks,
     pub(super) empty_ranges: Arc<txn::EmptyRanges>,
     pub(super) destroys: Arc<Destroys>,
-    pub(super) feeds: Arc<Feeds>,
+    pub(super) feeds: Feeds,
+    pub(super) lineage: Arc<Lineage>,
     log: RaftLog,
     /// Whether the store has a scheduler, which keeps the authoritative copy of the key mode.
     has_pinner: bool,
@@ -245,6 +255,7 @@ impl Replicated {
         let api = machine.api;
         let consistency = machine.consistency.clone();
         let empty_ranges = Arc::clone(&machine.empty_ranges);
+        let lineage = Arc::clone(&machine.lineage);
         let parts = Parts {
             engine: Arc::clone(&engine),
             log: log.clone(),
@@ -276,7 +287,8 @@ impl Replicated {
             consistency,
             empty_ranges,
             destroys: Arc::default(),
-            feeds: Arc::default(),
+            feeds: Feeds::default(),
+            lineage,
             log,
             has_pinner,
             commands,
@@ -292,7 +304,7 @@ impl Replicated {
         (key_mode, has_pinner): (KeyModeCell, bool),
         driven: super::Driven,
     ) -> Replicated {
-        let super::Driven { handle, log, consistency, empty_ranges, .. } = driven;
+        let super::Driven { handle, log, consistency, empty_ranges, lineage, .. } = driven;
         let handle = RaftHandle(handle);
         let shell = Mutex::new(None);
         let key_mode = Arc::new(key_mode);
@@ -306,7 +318,8 @@ impl Replicated {
             consistency,
             empty_ranges,
             destroys: Arc::default(),
-            feeds: Arc::default(),
+            feeds: Feeds::default(),
+            lineage,
             log,
             has_pinner,
             commands,
@@ -447,38 +460,6 @@ impl Replicated {
         }
     }
 
-    /// Deletes a range of stored keys from this store only, bypassing Raft. Runs on a new thread.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the thread cannot be spawned.
-    pub(super) fn destroy(&self, range: KeyRange) -> io::Result<Arc<Slot>> {
-        let engine = Arc::clone(&self.engine);
-        let handle = self.handle.clone();
-        let feeds = Arc::clone(&self.feeds);
-        let (slot, ticket) = Slot::new();
-
-        self.consistency.before_destroy(&range);
-        let running = self.destroys.start();
-        runtime::task::spawn("destroy-range", move || {
-            let done = destroy_range(&*engine, &range);
-            feeds.on_destroyed(&handle, &range);
-            drop(running);
-            handle.0.range_destroyed(range);
-
-            // Part of the range may already be deleted, so the outcome is undetermined.
-            let result = done.map(|()| CommandResult::Done).map_err(|error| {
-                handle.on_engine_error(&error);
-                undetermined(error)
-            });
-            if let Some(waker) = ticket.complete(result) {
-                waker.wake();
-            }
-        })?;
-
-        Ok(slot)
-    }
-
     /// Returns the error that requests should fail with, if the store has stopped after a failure.
     pub(super) fn stopped(&self) -> Option<engine::Error> {
         let cause = Arc::new(to_engine_error(self.handle.0.failure()?));
@@ -523,16 +504,6 @@ impl Waiter<CommandResult> for Ticket {
     fn allow_read(self, term: u64) -> Option<Waker> {
         Ticket::complete(self, Ok(CommandResult::Readable { term }))
     }
-}
-
-/// Deletes a range of stored keys from every column family, and fsyncs the engine.
-fn destroy_range(engine: &dyn Engine, range: &KeyRange) -> engine::Result<()> {
-    if !range.is_empty() {
-        for cf in Cf::ALL {
-            engine.delete_range(cf.into(), range)?;
-        }
-    }
-    engine.sync()
 }
 
 /// Converts a fatal raftstore error to an engine error.

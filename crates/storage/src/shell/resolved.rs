@@ -71,8 +71,8 @@ impl Storage {
 
     /// Scans the regions that this store leads for transactions that may still commit at or below
     /// `ts`, and reports the affected key ranges to the raftstore. `since` is the tick at which the
-    /// raftstore requested the scan, and `ts` must have been fetched after that request. The scan
-    /// reads all locks in those regions on the calling thread.
+    /// raftstore requested the scan, and `ts` is from [`ts_to_resolve`](Storage::ts_to_resolve). The
+    /// scan reads all locks in those regions on the calling thread.
     ///
     /// # Errors
     ///

@@ -162,7 +162,12 @@ impl Storage {
         load_fences(&*engine, &key_mode, &fences)?;
         let marks = Marks::load(&*engine.snapshot()?)?;
 
-        let machine = CommandMachine::new(ident.api, safe_point.clone(), fences.clone());
+        let machine = CommandMachine::new(
+            ident.api,
+            safe_point.clone(),
+            fences.clone(),
+            replication.log.clone(),
+        );
         let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated =
@@ -498,31 +503,6 @@ impl Storage {
                 })
             }
             Err(error) => Proposal::rejected(error),
-        }
-    }
-
-    /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
-    /// regions and key mode. An empty bound means unbounded. Does not pin the key mode.
-    pub fn unsafe_destroy_range(&self, start: Bytes, end: Bytes) -> Proposal<()> {
-        let layout = self.inner.checks.layout;
-        let range = match layout.destroyed_range(&start, &end, self.key_mode()) {
-            Ok(range) => range,
-            Err(error) => return Proposal::rejected(error),
-        };
-
-        for view in self.raft().views().all() {
-            if let Some(locks) = view.locks
-                && view.region.range.overlaps(&range)
-            {
-                locks.remove_range(&range);
-            }
-        }
-        match self.inner.replicated.destroy(range) {
-            Ok(slot) => Proposal::proposed(slot),
-            Err(error) => {
-                let reason = format!("cannot destroy range: failed to spawn thread: {error}");
-                Proposal::rejected(Error::InvalidRequest(reason))
-            }
         }
     }
 

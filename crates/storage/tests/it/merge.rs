@@ -12,7 +12,11 @@ use engine::MemoryEngine;
 use raftstore::{SplitChild, store::RequestKind};
 use storage::{StorageOptions, TimestampFuture, TimestampOracle};
 use txn::commands::{Mutation, Prewrite};
-use types::{ApiMode, PeerId, RegionId, TimeStamp, key};
+use types::{
+    ApiMode, KeyMode, KeyRange, PeerId, RegionId, TimeStamp,
+    changes::{Limits, Outcome, Poll, Request},
+    key,
+};
 
 use crate::support::{Store, bytes};
 
@@ -84,4 +88,58 @@ fn wait_for_end_key(store: &Store, end: &[u8]) {
 #[test]
 fn async_commit_after_merge_is_above_the_reads_of_the_source() {
     assert!(first_commit_ts_after_merge() > READ_TS);
+}
+
+#[test]
+fn feed_position_outlives_a_split_and_a_merge() {
+    let store = Store::new(ApiMode::V1);
+    let poll = |range: KeyRange, position| {
+        let context = store.context(&range.start);
+        let poll = Poll {
+            context,
+            range,
+            position,
+            until_max: TimeStamp(1),
+            is_fresh: true,
+            with_contents: true,
+            follows_splits: true,
+            ..Poll::default()
+        };
+        let request = Request {
+            key_mode: KeyMode::Raw,
+            may_scan: position.is_none(),
+            limits: Limits::default(),
+            polls: vec![poll],
+        };
+        match store.release_and_wait(store.storage.changes(&request)).remove(0) {
+            Ok(Outcome::Page(page)) => page,
+            other => panic!("expected a page, got {other:?}"),
+        }
+    };
+    store.put("old", "v");
+    let position = Some(poll(KeyRange::all(), None).position);
+    let changed =
+        |range| Vec::from_iter(poll(range, position).changes.into_iter().map(|it| it.key));
+    let wait_for_leader = |id| {
+        let is_leader =
+            |view: raftstore::PeerView| view.region.id == id && view.leader_term.is_some();
+        while !store.storage.raft().views().at(b"n").is_some_and(is_leader) {
+            std::thread::yield_now();
+        }
+    };
+
+    store.put("n1", "v");
+    let parent = store.storage.region_at(b"a").unwrap();
+    let child =
+        SplitChild { start: bytes("m"), region_id: RegionId(100), peer_ids: vec![PeerId(101)] };
+    let regions = store.storage.split(&parent, vec![child]).wait().unwrap();
+    wait_for_leader(RegionId(100));
+    store.put("n2", "v");
+    assert_eq!(changed(KeyRange::new("m", "")), ["n1", "n2"]);
+
+    let merge = RequestKind::Merge { source: regions[1].clone() };
+    store.storage.raft().admin(parent.id, regions[0].epoch, merge);
+    wait_for_leader(parent.id);
+    store.put("n3", "v");
+    assert_eq!(changed(KeyRange::all()), ["n2", "n1", "n3"]);
 }

@@ -26,6 +26,8 @@ use types::{
     sync::{Mutex, MutexGuard},
 };
 
+use crate::node::activity::Activity;
+
 /// The cost of one step of a background job, which handles a batch of keys.
 const BACKGROUND_STEP_COST: u64 = 32;
 
@@ -52,6 +54,7 @@ struct Shared {
     activated: Notify,
     /// Whether the controller gets ticks. Otherwise short reads need not take its lock.
     is_ticking: AtomicBool,
+    activity: Activity,
 }
 
 struct State {
@@ -80,7 +83,12 @@ impl Admission {
             state: Mutex::new(state),
             activated: Notify::new(),
             is_ticking: false.into(),
+            activity: Activity::default(),
         }))
+    }
+
+    pub(crate) fn activity(&self) -> &Activity {
+        &self.0.activity
     }
 
     /// Creates the admission control of a small store.

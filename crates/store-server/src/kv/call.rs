@@ -105,6 +105,7 @@ impl KvService {
         mut handler: Pin<&mut (dyn Future<Output = A> + Send)>,
     ) -> A {
         let response = pin!(async {
+            self.reads().admission().activity().on_request();
             let mut work = call.work;
             self.reads().admission().observe(&mut work);
             let (mut ticket, _fence) = match self.admit(call, &work).await {

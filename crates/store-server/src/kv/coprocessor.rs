@@ -268,6 +268,7 @@ impl KvService {
 
         let start_ts = job.start_ts;
         let wants_details = wants_details(context.as_ref());
+        let page_time = self.page_time(context.as_ref());
         let clock = Arc::clone(self.reads().clock());
         let read = move |budget: &ReadBudget<'_>,
                          read: &Read<'_>,
@@ -279,7 +280,10 @@ impl KvService {
                 None => None,
             };
 
-            let mut rows = Rows::new(read, snapshot, region, keyspace.clone(), lookup.as_ref());
+            let page_end = clock.monotonic() + page_time;
+            let is_page_due = || clock.monotonic() > page_end;
+            let rows = Rows::new(read, snapshot, region, keyspace.clone(), lookup.as_ref());
+            let mut rows = Rows { is_page_due: &is_page_due, ..rows };
             let request_budget = RequestBudget::new(budget, &*clock);
             let mut response =
                 match job.respond(&ranges_to_read, &mut rows, version, request_budget) {
@@ -418,6 +422,8 @@ struct Rows<'a> {
     /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
+    is_page_due: &'a dyn Fn() -> bool,
+    is_paged: bool,
     /// Whether a point get or an earlier cursor has met newer data.
     met_newer_data: bool,
     /// The rows read so far. An aggregation reads far more than it returns.
@@ -442,6 +448,8 @@ impl<'a> Rows<'a> {
             lookup,
             keyspace,
             cursor: None,
+            is_page_due: &|| false,
+            is_paged: false,
             met_newer_data: false,
             served,
         }
@@ -484,8 +492,21 @@ impl Source for Rows<'_> {
             self.region_range.intersect(&prefixed(&self.keyspace, range))
         };
         self.met_newer_data = self.has_met_newer_data();
-        self.cursor = Some(self.read.cursor(self.snapshot, &range, options)?);
+        let cursor = self.read.cursor(self.snapshot, &range, options)?;
+        self.cursor = Some(cursor.paged(self.is_paged.then_some(self.is_page_due)));
         Ok(())
+    }
+
+    fn set_paged(&mut self, is_paged: bool) {
+        self.is_paged = is_paged;
+    }
+
+    fn is_page_due(&self) -> bool {
+        (self.is_page_due)()
+    }
+
+    fn resume_key(&self) -> Option<Bytes> {
+        Some(self.cursor.as_ref()?.resume_key()?.slice(self.keyspace.len()..))
     }
 
     fn next(&mut self) -> coprocessor::Result<Option<(&[u8], &[u8])>> {

@@ -10,19 +10,21 @@ use rpc::convert::{self, context};
 use storage::{Error, TimestampOracle as _};
 use txn::{commands::DeleteKeys, mvcc};
 use types::{
-    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp, key,
+    ApiMode, Bytes, Cf, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp, key,
     limits::{KEY_BYTES_MAX, RETRY_STOPPED_AFTER, SPLIT_REGIONS_MAX},
 };
 
 use super::{KvService, errors::ErrorResponse};
 use crate::scheduler_client::{SchedulerError, operators::split_children};
 
-/// The number of keys that a range deletion reads per batch, and the approximate maximum number of
-/// changes per Raft proposal.
-const DELETE_BATCH_KEYS: usize = 256;
-const PROPOSAL_CHANGES_MAX: usize = 2048;
-/// The cost of finding one batch of keys in all column families, in cursor steps.
-const DELETE_BATCH_STEPS: usize = 3 * DELETE_BATCH_KEYS;
+/// The number of keys that a range deletion reads at first, and at most. Each batch takes a Raft
+/// round trip, so the batches grow as far as the length of the keys allows.
+const DELETE_BATCH_KEYS_MIN: usize = 256;
+const DELETE_BATCH_KEYS_MAX: usize = 4096;
+/// The approximate maximum size of the keys in one proposal.
+const PROPOSAL_BYTES_MAX: usize = 2 << 20;
+/// The bytes that a change needs besides its user key.
+const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 /// How long backups assume that a range deletion runs if its end is never recorded.
 const DELETE_DURATION_MS: u64 = 600_000;
@@ -53,7 +55,14 @@ impl KvService {
             Ok(()) => {}
             Err(error) => return DeleteRangeResponse::failed(&error),
         }
-        let deleted = self.with_deletion_record(&range, self.delete_range(&context, range.clone()));
+
+        // Recording the deletion of an empty range would make watches reset it.
+        let deleted = async {
+            if self.find_keys(&context, range.clone(), 1).await?.is_empty() {
+                return Ok(None);
+            }
+            self.with_deletion_record(&range, self.delete_range(&context, range.clone())).await
+        };
         match self.await_split_reports(Box::pin(deleted).as_mut()).await {
             Ok(None) => DeleteRangeResponse::default(),
             Ok(Some(error)) => DeleteRangeResponse { error, ..Default::default() },
@@ -113,17 +122,16 @@ impl KvService {
         context: &RequestContext,
         mut range: KeyRange,
     ) -> Result<Option<String>, Error> {
+        let mut batch_keys = DELETE_BATCH_KEYS_MIN;
         loop {
-            let rest = range.clone();
-            let page = self.read_mvcc(context, DELETE_BATCH_STEPS, move |snapshot, region| {
-                let range = rest.intersect(&storage::user_range(region));
-                mvcc::find_keys(snapshot, &range, DELETE_BATCH_KEYS)
-            });
-            let mut keys = page.await?;
+            let mut keys = self.find_keys(context, range.clone(), batch_keys).await?;
             let Some(last) = keys.last().cloned() else { return Ok(None) };
 
+            let longest = keys.iter().map(Bytes::len).max().unwrap_or(0);
+            let limit = PROPOSAL_BYTES_MAX / (longest + CHANGE_OVERHEAD_BYTES);
+            batch_keys = (limit / 2).clamp(DELETE_BATCH_KEYS_MIN, DELETE_BATCH_KEYS_MAX);
             while !keys.is_empty() {
-                let command = DeleteKeys { keys, limit: PROPOSAL_CHANGES_MAX };
+                let command = DeleteKeys { keys, limit };
                 keys = match self.storage().txn_write(context, command).await? {
                     Ok(rest) => rest,
                     Err(error) => return Ok(Some(error.to_string())),
@@ -133,6 +141,20 @@ impl KvService {
             range.start = key::successor(&last);
             runtime::offload::enter_heavy().await;
         }
+    }
+
+    /// Returns the first `limit` keys of the region that have any record in `range`.
+    async fn find_keys(
+        &self,
+        context: &RequestContext,
+        range: KeyRange,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, Error> {
+        let steps = Cf::ALL.len() * limit;
+        let keys = self.read_mvcc(context, steps, move |snapshot, region| {
+            mvcc::find_keys(snapshot, &range.intersect(&storage::user_range(region)), limit)
+        });
+        keys.await
     }
 
     /// Splits a region at the given keys and returns the resulting regions. A split key equal to

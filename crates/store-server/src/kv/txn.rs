@@ -220,20 +220,25 @@ impl KvService {
 
         let target = ReadTarget::Range(&range);
         let range_to_read = range.clone();
+        let may_end_early = request.tinykv_may_end_early;
+        let page_time = self.page_time(request.context.as_ref());
+        let clock = self.reads().clock().clone();
         let read =
             move |_: &ReadBudget<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                 let range = range_to_read.intersect(&storage::user_range(region));
-                read.scan(snapshot, &range, &options)
+                let page_end = clock.monotonic() + page_time;
+                let is_page_due = || clock.monotonic() > page_end;
+                read.scan_page(snapshot, &range, &options, may_end_early.then_some(&is_page_due))
             };
         let region_id = region_of(request.context.as_ref());
         let scanned = self.read_as_of(request.context, request.version, target, read);
-        let (found, reservation) = match self.await_split_reports(pin!(scanned)).await {
-            Ok((Ok(found), reservation)) => (found, reservation),
+        let (page, reservation) = match self.await_split_reports(pin!(scanned)).await {
+            Ok((Ok(page), reservation)) => (page, reservation),
             Ok((Err(error), _)) => return ScanResponse::from_key_error(error),
             Err(error) => return ScanResponse::failed(&error),
         };
 
-        let found = found.into_iter().map(|found| match found {
+        let found = page.found.into_iter().map(|found| match found {
             Ok(found) => pair(found.key, Ok(found.value)),
             Err(error) => pair(convert_txn::key_of(&error), Err(error)),
         });
@@ -247,7 +252,8 @@ impl KvService {
         });
 
         attach_reservation(&mut pairs, reservation);
-        ScanResponse { pairs, ..ScanResponse::default() }
+        let tinykv_resume_key = page.resume_key.unwrap_or_default();
+        ScanResponse { pairs, tinykv_resume_key, ..ScanResponse::default() }
     }
 
     /// Runs `read` at the timestamp `version`. A short read runs inline, and a long read runs in

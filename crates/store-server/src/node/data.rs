@@ -227,6 +227,12 @@ pub(crate) async fn agree_on_api_mode(
     Ok(cluster)
 }
 
+/// Returns true for the engine's manifest and its checkpoints. A missing SST does not prevent a start.
+fn is_engine_manifest(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.is_some_and(|name| name.starts_with("MANIFEST"))
+}
+
 fn create_dir_error(path: &Path, error: std::io::Error) -> StartError {
     start_error::from_raftstore(raftstore::Error::Engine(engine::Error::Io {
         operation: "create directory",
@@ -276,7 +282,7 @@ async fn open_engine(
         disk.hold_released_space();
     }
     // The process's file system waits for a descriptor, but the engine can close an SST instead.
-    let mut engine_fs = disk.wrap(Arc::new(RealFs));
+    let mut engine_fs = disk.wrap(process.files.wrap(Arc::new(RealFs), is_engine_manifest));
     let delay = config.storage.test_read_delay;
     if !delay.is_zero() {
         tracing::warn!(?delay, "SST reads are artificially delayed by storage.test-read-delay");

@@ -178,7 +178,10 @@ impl StoreEvents {
         let reregister = Arc::clone(&reporting.reregister);
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
         let live = context.live.clone();
-        tasks.spawn(boxed(registrar.keep_renewing(interval, live, reregister, process.clone())));
+        let activity = context.admission.activity().clone();
+        let renewals =
+            registrar.keep_renewing(interval, live, reregister, activity.clone(), process.clone());
+        tasks.spawn(boxed(renewals));
 
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),
@@ -187,7 +190,8 @@ impl StoreEvents {
             timeout: config.server.graceful_shutdown_timeout,
         };
 
-        let resolver = Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone());
+        let resolver =
+            Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone(), activity);
         let receivers = Receivers { heartbeats, operators, resolver, raft: raft.clone() };
         // Startup calls `connect` only once, so the cell is empty.
         let _ = self.receivers.set(receivers);
@@ -283,6 +287,7 @@ impl StoreReporter {
             regions: u32::try_from(self.storage.regions().len()).unwrap_or(u32::MAX),
             start_timestamp_s: self.start_timestamp_s,
             is_busy: self.is_stopping.load(Ordering::Relaxed),
+            receiving_snapshots: self.storage.raft().health().receiving_snapshots as u32,
             health: self.health.report(),
             ..StoreReport::default()
         }

@@ -16,13 +16,13 @@ use rpc::{
     process::Process,
     timer,
 };
-use runtime::LogLimiter;
+use runtime::{LogLimiter, file_guard::FileGuard};
 use storage::Storage;
 use store_control::{HealthMonitor, Sample};
 use transport::{Counter, Counters};
 use types::{
     HealthReport, Histogram,
-    health::{Problem, ProblemKind},
+    health::{Problem, ProblemKind, SLOW_FSYNC},
     sync::Mutex,
 };
 
@@ -49,17 +49,26 @@ pub(super) struct Health {
     /// `None` if the store is not encrypted.
     keys: Option<KeyState>,
     admission: Admission,
+    files: Arc<FileGuard>,
 }
 
 impl Health {
     pub(super) fn new(
-        now: Duration,
+        process: &Process,
         raft_tick: Duration,
         keys: Option<KeyState>,
         admission: Admission,
     ) -> Health {
-        let monitor = Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick)));
-        Health { monitor, timestamp: Arc::default(), read: Arc::default(), keys, admission }
+        let monitor =
+            Arc::new(Mutex::new(HealthMonitor::new(process.clock.monotonic(), raft_tick)));
+        Health {
+            monitor,
+            timestamp: Arc::default(),
+            read: Arc::default(),
+            keys,
+            admission,
+            files: process.files.clone(),
+        }
     }
 
     pub(super) fn report(&self) -> HealthReport {
@@ -72,6 +81,9 @@ impl Health {
                 .problems
                 .get_or_insert_default()
                 .push(Problem::new(ProblemKind::ConnectionLimit));
+        }
+        if self.files.lacks_files() {
+            report.problems.get_or_insert_default().push(Problem::new(ProblemKind::MissingFiles));
         }
         if let Some(clients) = self.admission.overload() {
             let mut problem = Problem::new(ProblemKind::Overloaded);
@@ -112,6 +124,7 @@ impl HealthWatcher {
                 () = self.health.admission.keep_ticking(&self.storage, pacer) => {}
                 () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
+                () = self.keep_reporting_activity() => {}
                 () = listen::until_draining(self.process.phase()) => {}
             }
             // Shutdown waits for the workers, which may be waiting for disk space.
@@ -191,6 +204,29 @@ impl HealthWatcher {
         }
     }
 
+    async fn keep_reporting_activity(&self) {
+        // A store in memory has no disk to spare.
+        if self.disk.is_none() {
+            return std::future::pending().await;
+        }
+
+        let activity = self.health.admission.activity();
+        let mut ticks = timer::ticks(INTERVAL);
+        let mut was_idle = false;
+        loop {
+            ticks.tick().await;
+            // Without a response, the checks run and report the cause.
+            let state = self.scheduler.report_activity(activity.take_has_clients());
+            let state = tokio::time::timeout(2 * INTERVAL, state).await;
+            let is_idle = matches!(state, Ok(Ok(state)) if state.is_idle);
+
+            activity.set_cluster_idle(is_idle);
+            if std::mem::replace(&mut was_idle, is_idle) != is_idle {
+                self.storage.raft().set_idle(is_idle);
+            }
+        }
+    }
+
     /// Adjusts the reserve, and probes the disk while the Raft log is idle. Finishes its I/O before
     /// it returns, because the directory is unlocked afterwards.
     async fn maintain_disk(&self) {
@@ -198,18 +234,34 @@ impl HealthWatcher {
         let mut ticks = timer::ticks(INTERVAL);
         let mut warnings = LogLimiter::new(1, Duration::from_secs(60));
         let mut last_syncs = 0;
+        let mut lacked_files = false;
 
         loop {
             // A store without peers cannot transfer its leaders, so it leaves an idle disk alone.
             let syncs = self.storage.statistics().syncs;
-            let must_probe = syncs == last_syncs && self.transport.get(Counter::Received) > 0;
+            let may_probe = syncs == last_syncs && self.transport.get(Counter::Received) > 0;
             last_syncs = syncs;
+
+            // Without clients, probes only continue until a slow disk has proved fast again.
+            let is_suspect = self.health.report().disk_latency >= SLOW_FSYNC;
+            let must_probe =
+                may_probe && (is_suspect || !self.health.admission.activity().is_idle());
+
+            // The log may be lost, so the engine saves what it has applied.
+            let lacks_files = self.process.files.lacks_files();
+            let must_flush = !std::mem::replace(&mut lacked_files, lacks_files) && lacks_files;
             disk.set_log_waiting(self.storage.is_log_waiting_for_space());
 
             let disk = Arc::clone(disk);
             let engine = Arc::clone(&self.engine);
             let clock = self.process.clock.clone();
             let job = tokio::task::spawn_blocking(move || {
+                if must_flush
+                    && engine.has_space_to_flush()
+                    && let Err(error) = engine.sync()
+                {
+                    tracing::error!(%error, "failed to flush the engine");
+                }
                 disk.adjust_reserve(&*engine)?;
                 if must_probe { disk.probe(&*clock) } else { Ok(()) }
             });

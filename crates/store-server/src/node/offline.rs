@@ -1,14 +1,17 @@
-//! Reads the region inventory of a stopped store from its data directory, for recovery.
+//! Reads and repairs the data directory of a stopped store, for recovery.
 
 use std::{path::Path, sync::Arc};
 
 use config::StartError;
 use encryption::MasterKeys;
-use engine::data_dir::{self, DataDir, Expected, LockedDir, Owner, Role};
-use raft_log::RaftLog;
+use engine::{
+    Engine,
+    data_dir::{self, DataDir, Expected, LockedDir, Owner, Role},
+};
+use raft_log::{RaftLog, RaftLogWriter};
 use runtime::{Fs, real::RealFs};
 use scheduler::{Store, recovery::Survivor};
-use types::Code;
+use types::{Code, StoreId};
 
 use super::disk;
 use crate::start_error;
@@ -20,6 +23,61 @@ use crate::start_error;
 /// Returns an error if the directory is locked, is corrupt, has a newer format, does not belong to
 /// a store, or is encrypted with none of `masters`.
 pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartError> {
+    let store = open(dir, masters)?;
+    let (log, _writer) = store.open_log()?;
+    let inventory =
+        storage::inventory_on_disk(&*store.engine, &log).map_err(start_error::from_storage)?;
+    Ok(Survivor { store: Store { id: store.id, ..Store::default() }, inventory })
+}
+
+/// Lets the stopped store in `dir` start without its lost Raft log. An unreadable log is kept under
+/// another name. Returns the number of affected replicas.
+///
+/// # Errors
+/// Returns the errors of [`read_store`].
+pub fn reset_lost_logs(dir: &Path, masters: &MasterKeys) -> Result<usize, StartError> {
+    let store = open(dir, masters)?;
+    let (log, mut writer) = match store.open_log() {
+        Err(error) if error.code() == Code::Corrupt => {
+            let kept = dir.join("raft.corrupt");
+            RealFs.rename(&dir.join("raft"), &kept).map_err(|error| {
+                StartError::new(
+                    Code::DiskIo,
+                    format!("cannot move the Raft log to {}: {error}", kept.display()),
+                )
+            })?;
+            store.open_log()?
+        }
+        opened => opened?,
+    };
+
+    let count = raftstore::store::reset_lost_logs(&*store.engine, &log)
+        .map_err(start_error::from_raftstore)?;
+    writer.sync().map_err(raftstore::Error::Log).map_err(start_error::from_raftstore)?;
+    if log.statistics().is_waiting_for_space {
+        return Err(engine::Error::DiskFull { path: dir.to_owned() }.into());
+    }
+    Ok(count)
+}
+
+/// The locked directory and the engine of a stopped store.
+struct StoppedStore {
+    id: StoreId,
+    engine: Arc<dyn Engine>,
+    log_options: raft_log::Options,
+    /// This field is dropped last, because it holds the lock.
+    dir: DataDir,
+}
+
+impl StoppedStore {
+    fn open_log(&self) -> Result<(RaftLog, RaftLogWriter), StartError> {
+        RaftLog::open(Arc::new(RealFs), &self.dir.path().join("raft"), &self.log_options)
+            .map_err(raftstore::Error::Log)
+            .map_err(start_error::from_raftstore)
+    }
+}
+
+fn open(dir: &Path, masters: &MasterKeys) -> Result<StoppedStore, StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
     if data_dir::read_identity(&*fs, dir)?.is_none() {
         let message = format!("{} is not a store data directory", dir.display());
@@ -39,11 +97,7 @@ pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartErr
 
     let options = engine::Options { keyring: keyring.clone(), ..engine::Options::default() };
     let engine = engine::open(kind, &dir.join("engine"), &options)?;
-    let options = raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };
-    let (log, _writer) = RaftLog::open(fs, &dir.join("raft"), &options)
-        .map_err(raftstore::Error::Log)
-        .map_err(start_error::from_raftstore)?;
-    let inventory =
-        storage::inventory_on_disk(&*engine, &log).map_err(start_error::from_storage)?;
-    Ok(Survivor { store: Store { id, ..Store::default() }, inventory })
+    let log_options =
+        raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };
+    Ok(StoppedStore { id, engine, log_options, dir: data_dir_lock })
 }

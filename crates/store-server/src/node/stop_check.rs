@@ -95,6 +95,8 @@ impl StopCheck {
             Err("its disk hangs")
         } else if report.problems.iter().flatten().any(|it| it.kind == ProblemKind::ReadProbe) {
             Err("it cannot read its data")
+        } else if self.process.files.lacks_files() {
+            Err("it lacks a file that it needs to restart")
         } else if report.disk != DiskLevel::Sufficient {
             Err("its disk is full")
         } else if report.is_backlogged || report.is_stalled() {

@@ -52,6 +52,9 @@ pub(crate) struct Registrar {
     state: Registration,
     initial_level: FeatureLevel,
     rng: Rng,
+    log: RaftLog,
+    /// The number of log writes before the current incarnation began.
+    log_writes: Option<u64>,
 }
 
 impl Registrar {
@@ -72,6 +75,8 @@ impl Registrar {
         let mut registrar = Registrar {
             scheduler: scheduler.clone(),
             engine: Arc::clone(engine),
+            log: log.clone(),
+            log_writes: None,
             store: store.clone(),
             api: cluster.api,
             start_nonce,
@@ -139,6 +144,7 @@ impl Registrar {
         interval: Duration,
         config: LiveConfig,
         reregister: Arc<Notify>,
+        activity: crate::node::activity::Activity,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);
@@ -146,7 +152,7 @@ impl Registrar {
             let result = tokio::select! {
                 _ = ticks.tick() => {
                     let thresholds = config.current().split_thresholds();
-                    self.renew(thresholds, process.clock.monotonic()).await
+                    self.renew(thresholds, process.clock.monotonic(), activity.is_idle()).await
                 }
                 () = reregister.notified() => self.join(Vec::new()).await,
                 () = listen::until_draining(process.phase()) => return,
@@ -232,9 +238,15 @@ impl Registrar {
         &mut self,
         thresholds: SplitThresholds,
         now: Duration,
+        is_idle: bool,
     ) -> Result<(), StartError> {
         let SplitThresholds { size, keys, queries_per_second, bytes_per_second } = thresholds;
-        if self.state.is_due(now) {
+
+        // A copy of the data directory is not stale before the store has logged a vote or an entry.
+        let log_writes = self.log.statistics().groups;
+        let is_unchanged = is_idle && self.log_writes == Some(log_writes);
+        if self.state.is_due(now) && !is_unchanged {
+            self.log_writes = self.state.incarnation().map(|_| log_writes);
             // The sync flushes the write buffer, which must not take the CPU from clients.
             let number = self.rng.u64();
             self.persist(move |state, engine| {

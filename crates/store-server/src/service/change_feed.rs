@@ -245,6 +245,8 @@ fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
         position: decode_position(&poll.position)?,
         with_contents: poll.with_contents,
         accepts_resets: poll.accepts_resets,
+        follows_splits: poll.follows_splits,
+        accepts_large_pages: poll.accepts_large_pages,
         audit_from: decode_position(&poll.audit_from)?,
     })
 }

@@ -6,10 +6,10 @@ use std::{sync::Arc, time::Duration};
 use runtime::Clock;
 use storage::Storage;
 use tokio::runtime::Handle;
-use types::sync::Mutex;
+use types::{TimeStamp, sync::Mutex};
 
 use super::mvcc_gc::learn_key_mode;
-use crate::{scheduler_client::SchedulerClient, task::boxed};
+use crate::{node::activity::Activity, scheduler_client::SchedulerClient, task::boxed};
 
 /// The cooldown after a scan, as a multiple of the scan's duration. Scanning a million locks is
 /// slow, and the cooldown limits scans to a tenth of one CPU core.
@@ -23,6 +23,8 @@ pub(crate) struct Resolver {
     runtime: Handle,
     clock: Arc<dyn Clock>,
     queue: Arc<Mutex<Queue>>,
+    activity: Activity,
+    last_ts: Arc<Mutex<Option<TimeStamp>>>,
 }
 
 #[derive(Debug, Default)]
@@ -38,9 +40,18 @@ impl Resolver {
         storage: Storage,
         scheduler: SchedulerClient,
         clock: Arc<dyn Clock>,
+        activity: Activity,
     ) -> Resolver {
         let runtime = Handle::current();
-        Resolver { storage, scheduler, runtime, clock, queue: Arc::default() }
+        Resolver {
+            storage,
+            scheduler,
+            runtime,
+            clock,
+            queue: Arc::default(),
+            activity,
+            last_ts: Arc::default(),
+        }
     }
 
     /// Starts a scan that the raftstore requested after tick `since`. The scan waits for the one in
@@ -70,13 +81,24 @@ impl Resolver {
         queue.next.take()
     }
 
+    /// Returns the timestamp for a scan. An idle cluster repeats the last one, because a new one makes
+    /// the scheduler write. A round proves for an older timestamp all that it proves for a new one.
+    async fn timestamp(&self) -> Option<TimeStamp> {
+        let mut ts = *self.last_ts.lock();
+        if ts.is_none() || !self.activity.is_idle() {
+            ts = self.storage.ts_to_resolve().await;
+            *self.last_ts.lock() = ts;
+        }
+        ts
+    }
+
     /// Runs one scan and returns its wall-clock duration, an upper bound on the CPU time that it
     /// used.
     async fn scan(&self, since: u64) -> Duration {
         if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
         }
-        let Some(ts) = self.storage.ts_to_resolve().await else { return Duration::ZERO };
+        let Some(ts) = self.timestamp().await else { return Duration::ZERO };
         let storage = self.storage.clone();
         let start = self.clock.monotonic();
         match tokio::task::spawn_blocking(move || storage.resolve(since, ts)).await {

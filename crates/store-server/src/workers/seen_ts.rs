@@ -19,12 +19,15 @@ pub(crate) async fn run(
     process: Process,
 ) {
     let mut tick = timer::ticks(storage::PERSIST_INTERVAL);
+    let mut has_persisted = false;
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        if level.get() < FeatureLevel::SEEN_TIMESTAMPS || !storage.has_transactions() {
+        // An idle store sees no timestamps. It persists the next one before it uses it.
+        let is_idle = has_persisted && admission.activity().is_idle();
+        if is_idle || level.get() < FeatureLevel::SEEN_TIMESTAMPS || !storage.has_transactions() {
             continue;
         }
 
@@ -36,6 +39,7 @@ pub(crate) async fn run(
         let persist = if is_recovering { Storage::reserve_seen } else { Storage::persist_seen };
         let persist = move || persist(&recorder, ts).map_err(start_error::from_storage);
         let recorded = blocking(persist).await;
+        has_persisted |= recorded.is_ok();
         if let Err(error) = recorded {
             tracing::warn!(%error, "failed to persist the latest seen timestamp");
         }

@@ -219,6 +219,7 @@ async fn small_buffer_delivers_a_backlog_a_large_transaction_and_a_reset() {
 
     // Both the running watch and a resumed one notice a range deletion, which leaves no versions.
     destroy(&cluster, "w/0", "w/a").await;
+    mirror.pairs.insert("w/old".into(), "1".into());
 
     for mut watch in [watch, open(WatchStart::After(end)).await] {
         let mut copy = Mirror { pairs: mirror.pairs.clone(), ..Mirror::default() };

@@ -16,7 +16,7 @@ use tokio::{
 use tonic::{Status, Streaming};
 use types::limits;
 
-use super::{PARTS_QUEUED_MAX, spawn_worker};
+use super::{PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
 use crate::{
     Running, Shared,
     counters::Counter,
@@ -194,7 +194,13 @@ impl Transfer {
 
     fn status(&self, error: ReceiveError) -> Status {
         match error {
-            ReceiveError::Rejected(_) => Status::resource_exhausted(error.to_string()),
+            ReceiveError::Rejected(rejection) => {
+                let mut status = Status::resource_exhausted(error.to_string());
+                if rejection.asks_for_split(self.descriptor.bytes) {
+                    status.metadata_mut().insert(SPLIT_HEADER, 1.into());
+                }
+                status
+            }
             ReceiveError::Corrupt(_) => {
                 self.shared.counters.add(Counter::Corrupt, 1);
                 Status::data_loss(error.to_string())

@@ -1,5 +1,5 @@
 //! Sends snapshots. The raftstore limits the number of concurrent transfers, and this module limits
-//! their total throughput and the time for which a receiver can hold one up.
+//! their total throughput. A transfer continues for as long as it makes progress.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use tokio::{
 use tonic::Status;
 use types::{FeatureLevel, PeerId, RegionId, limits, sync::Mutex};
 
-use super::{PARTS_QUEUED_MAX, spawn_worker};
+use super::{PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
 use crate::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
 
 /// How long the receiver may take to make a snapshot durable. This takes several fsyncs, during
@@ -146,24 +146,34 @@ async fn transfer(
     let channel = dialed.await.map_err(|_| "timed out connecting to the receiver")??;
     let mut client = StoreTransportClient::new(channel);
 
+    let epoch = data.descriptor().region.epoch;
+    let on_error = |status: Status| {
+        if let Some(running) = shared.running()
+            && status.metadata().contains_key(SPLIT_HEADER)
+        {
+            running.inbox.snapshot_too_large(message.region_id, epoch);
+        }
+        format!("{}: {}", status.code(), status.message())
+    };
+
     let begin = begin(shared, message);
     let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes() as u64;
     if is_large && shared.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS {
         let part = Some(Part::Begin(SnapshotBegin { is_offer: true, ..begin.clone() }));
         let response = client.snapshot(stream::iter([SnapshotPart { part }]));
         let response = timeout(limits::SNAPSHOT_STALL_MAX, response).await;
-        response.map_err(|_| "receiver did not respond to the offer")?.map_err(describe)?;
+        response.map_err(|_| "receiver did not respond to the offer")?.map_err(on_error)?;
     }
 
     let (connection, mut parts) = mpsc::channel(1);
     let mut response = pin!(client.snapshot(stream::poll_fn(move |cx| parts.poll_recv(cx))));
     tokio::select! {
-        response = &mut response => return response.map(drop).map_err(describe),
+        response = &mut response => return response.map(drop).map_err(on_error),
         streamed = stream_parts(shared, begin, data, connection) => streamed?,
     }
 
     let response = timeout(FINISH_TIMEOUT, response).await;
-    response.map_err(|_| "receiver did not confirm the snapshot")?.map(drop).map_err(describe)
+    response.map_err(|_| "receiver did not confirm the snapshot")?.map(drop).map_err(on_error)
 }
 
 fn begin(shared: &Shared, message: &StoreMessage) -> SnapshotBegin {
@@ -218,37 +228,27 @@ fn read_parts(
 }
 
 /// Forwards parts under the rate limit until either side closes, and counts their bytes.
-///
-/// The receiver has a time budget. Waiting for the receiver uses it up, and each byte refills it at
-/// the minimum rate. Waiting for the rate limit is free, so a throttled transfer never times out.
+/// Waiting for the rate limit does not count as a stall.
 async fn forward(
     mut parts: mpsc::Receiver<Part>,
     connection: &mpsc::Sender<SnapshotPart>,
     throttle: &Throttle,
     count: impl Fn(u64),
 ) -> Result<(), &'static str> {
-    let mut budget = limits::SNAPSHOT_STALL_MAX;
     loop {
         let part = timeout(limits::SNAPSHOT_STALL_MAX, parts.recv()).await;
         let Some(part) = part.map_err(|_| "reading the snapshot stalled")? else { return Ok(()) };
         let bytes = if let Part::Data(part) = &part { part.data.len() as u64 } else { 0 };
         throttle.wait(bytes).await;
 
-        let start = Instant::now();
-        let sent = timeout(budget, connection.send(SnapshotPart { part: Some(part) })).await;
-        if sent.map_err(|_| "receiver is stalled or too slow")?.is_err() {
+        let sent =
+            timeout(limits::SNAPSHOT_STALL_MAX, connection.send(SnapshotPart { part: Some(part) }))
+                .await;
+        if sent.map_err(|_| "receiver is stalled")?.is_err() {
             return Ok(());
         }
         count(bytes);
-
-        let refill_s = bytes as f64 / limits::SNAPSHOT_BYTES_PER_SECOND_MIN as f64;
-        budget = budget.saturating_sub(start.elapsed()) + Duration::from_secs_f64(refill_s);
-        budget = budget.min(limits::SNAPSHOT_STALL_MAX);
     }
-}
-
-fn describe(status: Status) -> String {
-    format!("{}: {}", status.code(), status.message())
 }
 
 #[cfg(test)]
@@ -296,14 +296,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn transfer_to_a_slow_or_hung_receiver_is_aborted() {
+    async fn transfer_is_aborted_only_if_it_stalls() {
         let throttle = Throttle::new(0);
-        assert!(forward_to_receiver(&throttle, Duration::from_millis(400)).await.is_ok());
+        assert!(forward_to_receiver(&throttle, Duration::from_secs(15)).await.is_ok());
 
-        for delay_s in [1, 3600] {
-            let start = Instant::now();
-            assert!(forward_to_receiver(&throttle, Duration::from_secs(delay_s)).await.is_err());
-            assert!(start.elapsed() < Duration::from_secs(60));
-        }
+        let start = Instant::now();
+        assert!(forward_to_receiver(&throttle, Duration::from_secs(3600)).await.is_err());
+        assert_eq!(start.elapsed(), limits::SNAPSHOT_STALL_MAX);
     }
 }

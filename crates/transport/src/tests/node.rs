@@ -132,6 +132,10 @@ impl Inbox for RecordingInbox {
         self.events.send_modify(|events| events.snapshots.push((region_id, to, arrived)));
     }
 
+    fn snapshot_too_large(&self, region_id: RegionId, _: RegionEpoch) {
+        panic!("region {region_id} should be too small to split");
+    }
+
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {
         self.events.send_modify(|events| events.unreachable.push((region_id, peer)));
     }

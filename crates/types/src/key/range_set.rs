@@ -43,6 +43,26 @@ impl RangeSet {
         self.ranges.insert(start, end);
     }
 
+    /// Removes the keys of `range`.
+    pub fn remove(&mut self, range: &KeyRange) {
+        if range.is_empty() {
+            return;
+        }
+
+        // After this, a single range covers all keys to remove.
+        self.add(range.clone());
+        let covering = self.ranges.range(..=range.start.clone()).next_back();
+        let start = covering.expect("the range should have been added").0.clone();
+        let end = self.ranges.remove(&start).unwrap_or_default();
+
+        if start < range.start {
+            self.ranges.insert(start, range.start.clone());
+        }
+        if end != range.end {
+            self.ranges.insert(range.end.clone(), end);
+        }
+    }
+
     /// Returns whether a range in the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let mut earlier = self.ranges.range::<[u8], _>((Unbounded, Included(key)));

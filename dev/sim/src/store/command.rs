@@ -161,6 +161,15 @@ impl StateMachine for Kv {
         self.entries.machine().on_split(parent, regions, changes)
     }
 
+    fn on_version_end(
+        &mut self,
+        region: &Region,
+        last: raftstore::state::ApplyState,
+        successors: &[(&Region, u64)],
+    ) {
+        self.entries.machine().on_version_end(region, last, successors);
+    }
+
     fn after_replace(
         &mut self,
         engine: &dyn Engine,

@@ -97,6 +97,8 @@ pub(super) struct Harness {
     pub(super) executes_operators: bool,
     /// Whether fault injection has ended.
     pub(super) faults_ended: bool,
+    /// Whether the next snapshot outlasts every timeout (`process/long_transfer.rs`).
+    pub(super) is_next_transfer_long: bool,
     /// The time at which the last admin request was sent.
     pub(super) last_admin_request: u64,
 }
@@ -131,6 +133,7 @@ impl Harness {
             last_token: 0,
             executes_operators: options.executes_operators,
             faults_ended: false,
+            is_next_transfer_long: false,
             last_admin_request: 0,
         }
     }

@@ -8,6 +8,7 @@
 
 mod event;
 mod health;
+mod long_transfer;
 mod pacing;
 mod reads;
 mod transport;
@@ -110,6 +111,7 @@ pub(super) struct StoreProcess {
     pacing: Pacing,
     /// The number of snapshots being sent.
     snapshots_in_flight: usize,
+    long_transfer: Option<long_transfer::LongTransfer>,
     pub(super) registration: Registration,
     pub(super) health: Health,
     /// The transactional request path. `driver` connects the request path to the store core, and
@@ -211,6 +213,7 @@ impl StoreProcess {
             is_batching: false,
             pacing,
             snapshots_in_flight: 0,
+            long_transfer: None,
             registration,
             health,
             storage,
@@ -309,6 +312,10 @@ impl StoreProcess {
             }
             Event::Envelope(envelope) => self.receive(envelope, context),
             Event::Undelivered(envelope) => self.on_undelivered(envelope, context),
+            Event::SnapshotPart => {
+                self.send_snapshot_part(context);
+                Ok(())
+            }
             Event::SnapshotSent { region_id, to, arrived } => {
                 self.snapshots_in_flight -= 1;
                 self.input(Input::SnapshotSent { region_id, to, arrived }, context)
@@ -485,6 +492,9 @@ impl StoreProcess {
                 Output::DeleteReceivedSnapshot { region_id, applied } => {
                     let deleted = self.snapshots.delete_received(region_id, applied);
                     deleted.or_violates("snapshot cleanup succeeds")?;
+                }
+                Output::CancelSnapshot { region_id, to } => {
+                    self.cancel_snapshot(region_id, to, context)
                 }
                 Output::DeleteGeneratedSnapshot { region_id, applied } => {
                     self.snapshots.delete_generated(region_id, applied);

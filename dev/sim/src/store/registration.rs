@@ -202,6 +202,7 @@ impl StoreProcess {
             capacity: 1 << 40,
             available: context.disk.free_space().map_or(1 << 39, |free| free * DISK_SCALE),
             health: self.health.monitor.report().clone(),
+            receiving_snapshots: self.store.health().receiving_snapshots as u32,
             ..StoreStats::default()
         };
         let faults_ended = context.harness.faults_ended;

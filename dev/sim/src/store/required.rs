@@ -31,6 +31,8 @@ pub(super) const REQUIRED_OF_FEEDS: &[Required] = &[Required {
         "feed: a check gets a resolved-timestamp round",
         "feed: a digest shows that history was rewritten",
         "feed: a reset spares intact pages",
+        "feed: a cursor is divided after a split",
+        "feed: a poll reads the log of an earlier region",
         "feed: a wait wakes",
         "feed: one transaction exceeds a page",
         "feed: page is read from the log",

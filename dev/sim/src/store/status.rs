@@ -107,6 +107,11 @@ impl Status {
     /// Allows new faults after a confirmed recovery.
     pub(super) fn reset(&mut self, world: &mut World) {
         count("recoveries_reported");
+        self.postpone(world);
+    }
+
+    /// Requires no healthy verdict until the next repair.
+    pub(super) fn postpone(&mut self, world: &mut World) {
         self.confirmations = None;
         world.harness.health.allow_alarms();
     }

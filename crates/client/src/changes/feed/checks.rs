@@ -73,7 +73,11 @@ impl Feed {
 
     /// Inserts a slot that `target` has served, and that needs nothing more in this round.
     pub(super) fn park(&mut self, mut slot: Slot, target: &Target) {
-        self.slots.join(&mut slot.cursor);
+        // The parts of a divided cursor have the same position until they have passed the split.
+        if slot.cursor.position.map(|it| it.version) >= target.context.epoch.map(|it| it.version) {
+            self.slots.join(&mut slot.cursor);
+        }
+        slot.division = None;
         slot.state = State::Idle;
 
         let quiet = self.slots.starts().quiet.get(&target.store).map_or(0, BTreeSet::len);

@@ -127,6 +127,10 @@ impl Feed {
     ) {
         let has_more = page.has_more;
         let old = self.slots.remove(start);
+        if old.division.is_some() {
+            return self.on_division_page(old, page, cx.now);
+        }
+
         let has_new_entries =
             poll.position.is_none_or(|seen| seen.applied_index != page.position.applied_index);
         let scan = |cursor| Slot {
@@ -242,6 +246,7 @@ impl Feed {
         for (start, target, _) in &sent.polls {
             cx.cache.on_store_failure(target.context.region_id, store);
             if self.slots.state(start) == Some(&State::Busy(id)) {
+                self.slots.update(start, |slot| slot.has_failed = true);
                 self.back_off(start, BackoffReason::Store, cx.now);
             }
         }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use types::{
-    Bytes, KeyMode, KeyRange, Region, StoreId,
+    Bytes, KeyMode, KeyRange, Region, StoreId, TimeStamp,
     changes::{Poll, Request},
 };
 
-use super::{Context, Feed, Lane, Output, Sent, State};
+use super::{Context, Feed, Lane, Output, Sent, Slot, State};
 use crate::{
     Result,
     backoff::BackoffReason,
@@ -81,13 +81,14 @@ impl Feed {
             && let Some((at, start)) = self.slots.starts().due.first().cloned()
             && at <= cx.now
         {
-            let cursor = &self.slots[&start].cursor;
+            let Slot { cursor, division, .. } = &self.slots[&start];
             if cursor.since >= self.goal() {
                 self.slots.set_state(&start, State::Idle);
                 continue;
             }
 
-            let range = self.layout.request_range(cursor.range.clone());
+            let first = division.as_ref().map_or(&start, |division| &division.next_key).clone();
+            let range = self.layout.request_range(KeyRange::new(first, cursor.range.end.clone()));
             match cx.cache.locate(&self.layout.region_key(&range.start)) {
                 Located::At(location) => self.enqueue(&start, &range, location)?,
                 Located::Ask(query) => {
@@ -121,14 +122,19 @@ impl Feed {
         // Without a digest to check, the regions of a cursor can advance in parallel.
         let has_digest = self.options.key_mode == KeyMode::Txn
             && matches!(slot.cursor.contents, Contents::Known(_));
-        if !has_digest
-            && part.end != range.end
+        if part.end != range.end
+            && slot.division.is_none()
             && let Some(boundary) = self.layout.user_key(&part.end)
         {
-            let mut rest = slot.clone();
-            rest.cursor.range.start = boundary.clone();
-            slot.cursor.range.end = boundary;
-            self.slots.insert(rest);
+            if !has_digest {
+                let mut rest = slot.clone();
+                rest.cursor.range.start = boundary.clone();
+                slot.cursor.range.end = boundary;
+                self.slots.insert(rest);
+            } else if slot.start_division(boundary) {
+                self.slots.insert(slot);
+                return Ok(());
+            }
         }
 
         let mut target = location.target;
@@ -170,8 +176,10 @@ impl Feed {
         // An old store gets a poll for every region in every round, which must not wake them all.
         let is_old = self.stores.get(&target.store).is_some_and(|store| store.is_old);
         let (pushed_ts, pushed) = slot.pushed.clone().unwrap_or((self.goal(), Vec::new()));
-        Poll {
+        let poll = Poll {
             context: target.context,
+            follows_splits: range == self.layout.request_range(slot.cursor.range.clone()),
+            accepts_large_pages: !slot.has_failed,
             range,
             since: slot.cursor.since,
             until_max: self.goal().min(pushed_ts),
@@ -185,6 +193,13 @@ impl Feed {
                 Contents::Missing => true,
                 Contents::Known(_) => self.options.key_mode == KeyMode::Raw,
             },
+        };
+        if slot.division.is_none() {
+            return poll;
         }
+
+        // A division needs the digest at `since`, but no changes.
+        let until_max = TimeStamp(poll.since.0 + 1);
+        Poll { until_max, position: None, audit_from: poll.position, ..poll }
     }
 }

@@ -11,6 +11,7 @@ use types::{
     marks::mutant,
 };
 
+use super::division::Division;
 use crate::{backoff::Backoff, changes::Cursor, request::Target};
 
 /// The number of pages with deletions above which a scan resets its whole range.
@@ -32,6 +33,11 @@ pub(super) struct Slot {
     pub(super) pushed: Option<(TimeStamp, Vec<TimeStamp>)>,
     pub(super) backoff: Option<Backoff>,
     pub(super) audit: Option<Box<AuditedScan>>,
+    pub(super) division: Option<Box<Division>>,
+    /// Whether a division has failed since the cursor last advanced.
+    pub(super) is_indivisible: bool,
+    /// Whether a request has failed since then. A large page may be too much for a slow link.
+    pub(super) has_failed: bool,
 }
 
 /// An unfinished scan whose pages the store has compared with its log. It is not saved, so a
@@ -100,6 +106,9 @@ impl Slot {
             pushed: None,
             backoff: None,
             audit: None,
+            division: None,
+            is_indivisible: false,
+            has_failed: false,
         }
     }
 

@@ -65,6 +65,16 @@ impl Client {
         Client { scope, request_source: COPY_SOURCE, ..self.clone() }.with_full_keys()
     }
 
+    /// Returns the size at which the stores split regions, or `None` if the scheduler does not know it.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    #[doc(hidden)]
+    pub async fn region_split_bytes(&self) -> Result<Option<u64>> {
+        let state = self.inner.scheduler.get_cluster_state().await?;
+        Ok(Some(state.region_split_bytes).filter(|bytes| *bytes > 0))
+    }
+
     /// Truncates `range` at the end of the cached region that contains `range.start`.
     ///
     /// # Errors

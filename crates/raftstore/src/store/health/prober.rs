@@ -28,6 +28,7 @@ pub(crate) struct Prober {
     cursor: Option<Bytes>,
     started: u64,
     probe: Option<Probe>,
+    pub(crate) is_idle: bool,
 }
 
 #[derive(Debug)]
@@ -116,8 +117,9 @@ impl<A> Store<A> {
             return None;
         }
 
-        // A standalone store leaves its idle disk alone, and a full disk needs its space.
+        // A standalone or idle store leaves its disk alone, and a full disk needs its space.
         let must_propose = self.prober.started.is_multiple_of(PROBES_PER_ENTRY)
+            && !self.prober.is_idle
             && peer.region.peers.len() > 1
             && self.disk_space == DiskSpace::Sufficient
             && self.cx.links.all_have_capacity();

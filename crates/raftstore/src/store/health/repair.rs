@@ -20,9 +20,9 @@ use crate::{
     store::{Output, Store},
 };
 
-/// The number of ticks for which a replica first waits for its snapshot. The leader may be of an
-/// earlier release, or the snapshot may not fit. The replica then follows the log for
-/// [`PAUSE_FACTOR`] times as long. The wait doubles with each attempt, to allow for slow transfers.
+/// The number of ticks for which a replica first waits for the next bytes of its snapshot. The leader
+/// may be of an earlier release, or the snapshot may not fit. The replica then follows the log for
+/// [`PAUSE_FACTOR`] times as long. The wait doubles with each attempt, to allow for a long queue.
 const ATTEMPT_TICKS_MIN: u64 = 300;
 const ATTEMPT_TICKS_MAX: u64 = 9600;
 const PAUSE_FACTOR: u64 = 2;
@@ -63,6 +63,14 @@ impl Repairs {
             attempt_ticks: (2 * waited).min(ATTEMPT_TICKS_MAX),
         };
         self.retries.insert(region_id, retry);
+    }
+
+    /// Extends the attempt of a replica whose snapshot is arriving. A replica that has just given up
+    /// asks again, because it would drop the snapshot otherwise.
+    pub(crate) fn on_snapshot_progress(&mut self, region_id: RegionId, now: u64) {
+        let deadline = now + self.attempt_ticks(region_id);
+        self.rebuilding.entry(region_id).and_modify(|it| *it = deadline);
+        self.retries.entry(region_id).and_modify(|retry| retry.earliest_tick = now);
     }
 
     /// Forgets a replica. Returns whether it was corrupt.

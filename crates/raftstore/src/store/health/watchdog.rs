@@ -20,6 +20,8 @@ const CHECK_TICKS: u64 = 5;
 pub(crate) struct Watchdog {
     waits: BTreeMap<RegionId, Wait>,
     problems: Vec<Problem>,
+    /// The regions whose snapshots are arriving, each with the tick of its latest bytes.
+    receiving: BTreeMap<RegionId, u64>,
 }
 
 /// A replica's wait for one log index.
@@ -36,11 +38,21 @@ impl Watchdog {
         &self.problems
     }
 
+    pub(super) fn receiving_snapshots(&self) -> usize {
+        self.receiving.len()
+    }
+
+    pub(crate) fn on_snapshot_progress(&mut self, region_id: RegionId, now: u64) {
+        self.receiving.insert(region_id, now);
+    }
+
     /// Checks the awake replicas if a check is due. Must also be called before the first tick.
     pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>) {
         if !cx.ticks.is_multiple_of(CHECK_TICKS) {
             return;
         }
+
+        self.receiving.retain(|_, arrived_at| cx.ticks < *arrived_at + cx.config.stall_ticks);
 
         let is_overdue = |wait: &Wait| cx.ticks >= wait.since + cx.config.stall_ticks;
         let previous = std::mem::take(&mut self.waits);
@@ -53,6 +65,12 @@ impl Watchdog {
                 continue;
             }
 
+            // The snapshot of a new replica may also be queued behind those that arrive.
+            let is_new = !peer.lifecycle.is_initialized() && peer.node.role().leader != 0;
+            if is_new && !self.receiving.is_empty() {
+                continue;
+            }
+
             let wait = match previous.get(&id) {
                 Some(wait) if !has_reached(peer, wait.index) => *wait,
                 ended => {
@@ -61,7 +79,8 @@ impl Watchdog {
             };
             self.waits.insert(id, wait);
 
-            let is_late = is_overdue(&wait) || wait.was_overdue;
+            let is_starting = wait.since == 0 && self.receiving.contains_key(&id);
+            let is_late = (is_overdue(&wait) || wait.was_overdue) && !is_starting;
             let kind = if is_late && peer.node.role().leader == 0 {
                 ProblemKind::Leaderless
             } else if is_late {

@@ -42,6 +42,8 @@ pub(crate) struct SnapshotScheduler {
 struct Transfer {
     store: StoreId,
     is_sending: bool,
+    /// The leader's term, or `None` once the transfer is cancelled.
+    term: Option<u64>,
 }
 
 /// The delay before the next attempt. It doubles each time, up to two election timeouts.
@@ -66,6 +68,7 @@ impl SnapshotScheduler {
     pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>) {
         self.backoffs.retain(|_, backoff| cx.ticks < backoff.retry_at + cx.config.snapshot_ticks);
         self.paused.clear();
+        self.cancel_obsolete(cx);
         self.start_transfers(cx);
     }
 
@@ -133,6 +136,17 @@ impl SnapshotScheduler {
         self.start_transfers(cx);
     }
 
+    /// Cancels the transfers from an earlier term, and those to removed peers.
+    fn cancel_obsolete<A>(&mut self, cx: &mut Context<A>) {
+        for (&(region_id, to), transfer) in &mut self.transfers {
+            let sender = cx.peers.get(&region_id).filter(|peer| peer.find(to.0).is_some());
+            let term = sender.map(|peer| peer.node.term());
+            if transfer.is_sending && transfer.term.take_if(|sent| Some(*sent) != term).is_some() {
+                cx.out.push(Output::CancelSnapshot { region_id, to });
+            }
+        }
+    }
+
     fn enqueue(&mut self, recipient: Recipient, store: StoreId, now: u64) {
         let is_early = self.backoffs.get(&recipient).is_some_and(|backoff| now < backoff.retry_at);
         if is_early || self.transfers.contains_key(&recipient) {
@@ -157,7 +171,10 @@ impl SnapshotScheduler {
             }
 
             // The recipients of one region share a snapshot if they can.
-            self.transfers.insert(recipient, Transfer { store, is_sending: false });
+            self.transfers.insert(
+                recipient,
+                Transfer { store, is_sending: false, term: Some(peer.node.term()) },
+            );
             if !peer.node.storage().has_snapshot() && self.generating.insert(region_id) {
                 cx.out.push(Output::GenerateSnapshot { region_id });
             }

@@ -220,6 +220,23 @@ fn replica_that_gets_no_snapshot_follows_the_log_again() {
 }
 
 #[test]
+fn repair_waits_for_as_long_as_its_snapshot_arrives() {
+    let mut cluster = cluster(1);
+    let (_, region) = cluster.leader_of(b"a").unwrap();
+    cluster.slow_receivers.insert(THIRD);
+    corrupt(&cluster, THIRD, "a");
+    for _ in 0..16 {
+        ticks(&mut cluster, 50);
+        cluster.input(THIRD, raftstore::store::Input::SnapshotProgress(region.id));
+    }
+
+    // No second snapshot can help.
+    cluster.fail_snapshots = true;
+    cluster.end_slow_snapshots();
+    wait_for_repair(&mut cluster);
+}
+
+#[test]
 fn corrupt_keys_between_replicas_are_deleted() {
     let mut cluster = cluster(1);
     must_change_region(&mut cluster, "h", |_, region| RequestKind::ConfChange {

@@ -101,3 +101,15 @@ fn new_leader_with_a_stalled_applier_waits_only_for_writes_of_the_region() {
     cluster.stalled.clear();
     assert_eq!(outcome(&mut cluster, written), Some(Outcome::Read(Some("new".into()))));
 }
+
+#[test]
+fn slow_disk_of_a_lagging_replica_hardly_delays_its_redirect() {
+    let mut cluster = cluster(1);
+    cluster.stalled.insert(THIRD);
+    cluster.log_sync_paused.insert(THIRD);
+    must_put(&mut cluster, "a", "new");
+    ticks(&mut cluster, 30);
+    cluster.log_sync_paused.clear();
+    ticks(&mut cluster, 1);
+    assert_eq!(read_within(&mut cluster, 25), None);
+}

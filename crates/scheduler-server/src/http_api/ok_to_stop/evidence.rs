@@ -25,6 +25,7 @@ pub(super) enum ReasonCode {
     SchedulerQuorum,
     UnknownRegions,
     StoreFailed,
+    MissingFiles,
     /// A region's only problem is that its quorum needs stores which predate the check.
     Unsupported,
 }
@@ -37,6 +38,11 @@ pub(super) enum StoreFailure {
 }
 
 impl Reason {
+    pub(super) fn missing_files(node: &str) -> Reason {
+        let text = format!("{node} lacks a file that it needs to restart; see its log");
+        Reason { code: ReasonCode::MissingFiles, text }
+    }
+
     pub(super) fn gap() -> Reason {
         let text = "the scheduler does not know all regions yet".to_owned();
         Reason { code: ReasonCode::UnknownRegions, text }
@@ -51,6 +57,7 @@ impl ReasonCode {
             ReasonCode::SchedulerQuorum => "scheduler_quorum",
             ReasonCode::UnknownRegions => "unknown_regions",
             ReasonCode::StoreFailed => "store_failed",
+            ReasonCode::MissingFiles => "missing_files",
             ReasonCode::Unsupported => "unsupported",
         }
     }

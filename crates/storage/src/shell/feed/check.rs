@@ -82,8 +82,9 @@ impl Storage {
         // here, or has an applied entry that the second pass sees.
         let mut changed = Vec::new();
         for (offset, (seen, resolved)) in (0..).zip(check.regions.iter().zip(resolved)) {
-            let is_destroyed = self.feeds().destroyed.lock().contains(&seen.region_id);
-            if resolved.is_none() || is_destroyed || self.quiet_until(*seen, &stored).is_none() {
+            let region = self.raft().views().inspect(seen.region_id, |view| view.region.clone());
+            let is_marked = region.is_some_and(|region| self.destroys().is_marked(&region.range));
+            if resolved.is_none() || !is_marked || self.quiet_until(*seen, &stored).is_none() {
                 changed.push(offset);
             }
         }

@@ -37,6 +37,11 @@ impl HealthWatcher {
         let mut pause = PROBE_INTERVAL;
         loop {
             sleep(pause).await;
+            // A timestamp makes the scheduler write. A failed probe is repeated all the same.
+            while self.health.admission.activity().is_idle() && pause == PROBE_INTERVAL {
+                sleep(INTERVAL).await;
+            }
+
             let fetch = async { self.scheduler.timestamp().await.map(drop) };
             pause = self.health.timestamp.run(fetch).await;
         }

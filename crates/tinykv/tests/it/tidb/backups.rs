@@ -249,12 +249,13 @@ async fn range_deletion_during_a_backup_warns_even_after_its_record_is_evicted()
     let (source, client) = start().await;
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
-    let long_key = "o".repeat(100);
-    put(&client, &[("a", "1")]).await;
+    let long_key = &*"o".repeat(100).leak();
+    put(&client, &[("a", "1"), (long_key, "1")]).await;
 
     let backup_ts = begin_backup(&client, dir.path()).await;
-    destroy(&source, &long_key).await;
+    destroy(&source, long_key).await;
     for _ in 0..257 {
+        put(&client, &[("z", "1")]).await;
         destroy(&source, "z").await;
     }
     let deletions = client.range_deletions(backup_ts).await.unwrap();

@@ -65,7 +65,8 @@ async fn version_that_is_erased_after_a_checkpoint_causes_a_reset() {
 async fn token_resumes_at_every_event_of_a_snapshot_and_of_a_reset() {
     let (cluster, client) = start().await;
     let token = open(&client, WatchStart::Now).await.token();
-    destroy(&cluster, "w/c", "w/d").await;
+    destroy(&cluster, "w/", "w0").await;
+    commit(&client, &["w/a", "w/b"], Some("2")).await;
 
     // Both streams are a reset, two puts and a checkpoint.
     for start in [WatchStart::Snapshot, WatchStart::After(token)] {

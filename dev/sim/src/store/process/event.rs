@@ -47,6 +47,8 @@ pub(in crate::store) enum Event {
         to: PeerId,
         arrived: bool,
     },
+    /// The next part of the long transfer is due.
+    SnapshotPart,
     /// A transactional request.
     Txn(Box<TxnCall>),
     /// A request of a change feed.
@@ -141,6 +143,7 @@ impl Traced for Event {
             Event::RangeJob => (19, 0),
             Event::Pace => (21, 0),
             Event::Prefetch(_) => (22, 0),
+            Event::SnapshotPart => (23, 0),
             Event::Feed(call) => (20, call.regions() as u64),
         };
         mix(detail << 5 | kind)

@@ -53,6 +53,11 @@ impl StoreProcess {
             return context.after(1, failed.into());
         };
 
+        if std::mem::take(&mut context.harness.is_next_transfer_long) {
+            let file = Some((bytes, context.pid()));
+            return self.start_long_transfer(Envelope { message, file }, to, context);
+        }
+
         let transfer_time = exponential(context.rng, context.harness.options.snapshot_delay);
         match context.network.send(context.now(), context.machine(), to).first() {
             None => context.after(SNAPSHOT_TIMEOUT, failed.into()),

@@ -54,6 +54,9 @@ const SICK_TIMEOUT: Time = 120 * SECOND;
 /// The time without requests after which all regions have hibernated.
 const HIBERNATION_TIME: Time = 4 * SECOND;
 
+/// The share of runs in which a snapshot after the last fault outlasts every timeout.
+const LONG_TRANSFER_PROBABILITY: f64 = 0.05;
+
 /// The duration of the faults in the last copy phase.
 const LAST_COPY_FAULTS: Time = 8 * SECOND;
 
@@ -272,6 +275,8 @@ impl Cluster {
         if let Some(rules) = &mut self.rules {
             rules.on_healed(&self.world);
         }
+        self.world.harness.is_next_transfer_long =
+            self.rules.is_none() && self.rng.chance(LONG_TRANSFER_PROBABILITY);
         self.phase = Phase::All;
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
@@ -403,6 +408,13 @@ impl Cluster {
 
     /// Advances to the next phase if the current phase has reached its goal.
     pub(super) fn check_phase(&mut self) -> Verdict {
+        // The time for the recovery starts when the long transfer ends.
+        if let Some(verdict) = self.world.check_long_transfer() {
+            self.status.postpone(&mut self.world);
+            self.deadline = self.world.now() + self.options.liveness_bound();
+            return verdict;
+        }
+
         match self.phase {
             Phase::Survivors => {
                 // Take the chosen store down as soon as the cluster can tolerate its loss.
@@ -432,6 +444,7 @@ impl Cluster {
                 if !self.all_running() || !self.has_recovered() {
                     return Ok(());
                 }
+                self.world.harness.is_next_transfer_long = false;
                 if self.options.ends_with_quorum_loss {
                     self.enter_loss_phase()?
                 } else if self.options.ends_with_corruption {
