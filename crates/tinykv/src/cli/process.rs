@@ -16,6 +16,7 @@
 //! structured logs. The other commands run as services and write only log records.
 
 mod banner;
+mod boot;
 mod fault_commands;
 mod memory;
 
@@ -52,7 +53,7 @@ pub(super) const OPEN_FILES_WARN: u64 = 4096;
 const OPEN_FILES_MIN: u64 = 256;
 
 /// The parameters for running a server process.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Launch {
     /// The loaded configuration, including the origin of each value and any warnings.
     pub(super) loaded: Loaded,
@@ -171,11 +172,18 @@ async fn serve(
     mut signals: Signals,
     elapsed: &dyn Fn() -> Duration,
 ) -> Result<StopSignal, CliError> {
+    let launch = &tokio::select! {
+        biased;
+        stopped = signals.next() => return Ok(stopped),
+        launch = boot::wait(launch) => launch,
+    };
     let server = tokio::select! {
         biased;
         stopped = signals.next() => return Ok(stopped),
         started = start(launch) => started.map_err(|error| explain_start(launch, &error))?,
     };
+    boot::remember(launch, &server.ready());
+
     let key_mode = server.storage().and_then(|storage| storage.key_mode());
     announce(launch, server.ready(), key_mode, elapsed())?;
 

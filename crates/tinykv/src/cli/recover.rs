@@ -3,6 +3,7 @@
 //! Each subcommand collects the surviving state and prints a plan, including what may be lost. It
 //! changes nothing until the user confirms, either at the prompt or with `--yes`.
 
+mod log;
 mod lost_state;
 mod regions;
 mod scheduler;
@@ -25,6 +26,9 @@ enum RecoverCommand {
     /// Recover regions that have permanently lost quorum, using their surviving replicas. May lose
     /// data.
     Regions(regions::RegionsArgs),
+    /// Let a stopped store start without its lost Raft log, if it has the last copy of its data. May
+    /// lose data.
+    Log(log::LogArgs),
 }
 
 /// Runs `tinykv recover`.
@@ -32,5 +36,6 @@ pub(super) fn run(global: &Global, args: RecoverArgs) -> Result<(), CliError> {
     match args.command {
         RecoverCommand::Scheduler(args) => scheduler::run(global, args),
         RecoverCommand::Regions(args) => regions::run(global, args),
+        RecoverCommand::Log(args) => log::run(global, &args),
     }
 }

@@ -51,5 +51,6 @@ mod standby;
 mod store_health;
 mod tidb;
 mod transactions;
+mod unattended;
 mod verify;
 mod watch;

@@ -185,7 +185,7 @@ fn warn_about_replicas(global: &Global, rebuilt: &Rebuilt, replicas: usize) {
     }
 }
 
-fn to_cli_error(error: StartError) -> CliError {
+pub(super) fn to_cli_error(error: StartError) -> CliError {
     CliError::new(error.code(), error.to_string()).with_remedy(error.remedy())
 }
 
