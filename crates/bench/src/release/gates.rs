@@ -12,6 +12,7 @@ mod costs;
 mod fairness;
 mod first_read;
 mod gate;
+mod idle_writes;
 mod stages;
 mod storage;
 mod watchers;
@@ -70,6 +71,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Fairness => fairness::run(&args).await,
             Stage::SlowDisk => stages::slow_disk(&args).await,
             Stage::ColdReads => cold_reads::run(&args).await,
+            Stage::IdleWrites => idle_writes::run(&args).await,
             Stage::Tls => costs::tls(&args).await,
             Stage::Encryption => costs::encryption(&args).await,
             Stage::Serializable => costs::serializable(&args).await,

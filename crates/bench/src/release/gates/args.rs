@@ -69,6 +69,8 @@ pub(crate) enum Stage {
     SlowDisk,
     /// Keys read per disk latency, on a simulated disk with data that is not in memory.
     ColdReads,
+    /// Disk writes of a cluster without clients.
+    IdleWrites,
     /// Throughput with TLS relative to plaintext.
     Tls,
     /// Throughput with encryption at rest relative to plaintext.
