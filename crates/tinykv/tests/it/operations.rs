@@ -90,6 +90,9 @@ procedures! {
     recover_from_quorum_loss(ThreeTxnStores) {
         "Recover from quorum loss" => machines::recover_lost_quorum,
     }
+    recover_without_any_raft_log(ThreeTxnStores) {
+        "Recover a store without its Raft log" => machines::recover_lost_logs,
+    }
     set_up_and_promote_a_standby(Empty) {
         "Set up a standby" => standby::set_up,
         "Fail over to the standby" => standby::fail_over,

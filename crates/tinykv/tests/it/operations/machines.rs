@@ -268,6 +268,24 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
     assert_eq!(site.ok("tinykv get x"), "4\n");
 }
 
+pub(super) fn recover_lost_logs(section: &Section, site: &mut Site) {
+    let lost = format!("{},{}", site.store_id(2), site.store_id(3));
+    site.lose("store-2");
+    site.lose("store-3");
+    site.stop("store-1");
+    site.remove("store-1/store/store-1/raft");
+
+    let reset = section.command("tinykv recover log").replace("DIR", "../store-1/store");
+    site.ok(&format!("{reset} --yes"));
+    site.start_store(1);
+
+    let recover = format!("tinykv recover regions --without-store {lost} --yes");
+    site.wait_until("the region is recovered", |site| site.run_at("shell", &recover).code == 0);
+    assert_eq!(site.ok("tinykv get x"), "1\n");
+    site.ok("tinykv put x 2");
+    site.ok("tinykv verify");
+}
+
 pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     site.start_scheduler();
     site.start("store-2", section.command("tinykv start"));
