@@ -3,6 +3,7 @@
 //! Some runs have one such transfer after the clients have stopped, when virtual time is cheap.
 
 use raftstore::store::Input;
+use scheduler::Step;
 use types::{PeerId, RegionId};
 
 use super::{Envelope, Event, NetMessage, ProcessContext, StoreProcess};
@@ -77,7 +78,11 @@ impl World {
 
         // A young learner can lose its operator for other reasons, such as a scheduler's restart.
         let is_old = self.now() + DURATION / 2 > transfer.ends_at;
-        let is_abandoned = operator.is_some_and(|it| it.value.desc == "remove-learner");
+        let is_removal =
+            |step: &Step| matches!(step, Step::RemovePeer { peer } if peer.id == message.to.id);
+        let is_abandoned = operator.is_some_and(|it| {
+            it.value.desc == "remove-learner" && it.value.steps.iter().any(is_removal)
+        });
         Some(if is_old && is_abandoned {
             let details = format!("peer {} is removed while its snapshot arrives", message.to.id);
             Err(Violation::new("transfers that make progress finish", details))
