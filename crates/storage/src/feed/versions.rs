@@ -63,19 +63,15 @@ impl PageReader<'_> {
             until: self.until,
             done_index: self.applied.index,
         };
-        let mut is_rewritten = false;
         let stop = self.visit_log(path, |reader, index, command| {
             // GC removes no version that a poll above the safe point needs.
             let mut changes = command.changes().iter();
-            is_rewritten |= matches!(command, Command::Destroyed(_))
-                || !changes.all(|change| reader.collect(&mut commits, index, change));
-
-            // A scan also needs the later commits, which another deletion may have erased.
-            let is_done = is_rewritten && !reader.budget.may_scan;
-            Ok(if is_done { Visit::NeedsScan } else { Visit::Continue })
+            let is_named = !matches!(command, Command::Destroyed(_))
+                && changes.all(|change| reader.collect(&mut commits, index, change));
+            Ok(if is_named { Visit::Continue } else { Visit::NeedsScan })
         })?;
 
-        if matches!(stop, Stop::AtEnd) && !is_rewritten {
+        if let Stop::AtEnd = stop {
             // The old position stays until the consumer has all commits of the earlier regions.
             let mut page = self.load_versions(commits)?;
             if let Some(page) = page.as_mut().filter(|page| page.position.index < path.index) {
@@ -85,8 +81,7 @@ impl PageReader<'_> {
         }
 
         // After a split or merge, a version is also missing if the applier has rejected its commit.
-        let is_suspect =
-            is_rewritten || (matches!(stop, Stop::NeedsScan) && self.is_current(position));
+        let is_suspect = self.is_current(position) && matches!(stop, Stop::NeedsScan);
         let is_erased = is_suspect && self.budget.may_scan && self.lacks_any(&commits)?;
         Ok(if is_erased { FromLog::Erased } else { FromLog::NeedsScan })
     }
