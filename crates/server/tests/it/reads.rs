@@ -1,6 +1,7 @@
 //! Tests that short reads run inline on the connection's thread, and that long reads move to the
 //! read pool.
 
+use eventually::eventually;
 use proto::kvrpcpb::{
     BatchGetRequest, KvPair, Op, RawBatchDeleteRequest, RawBatchPutRequest, RawScanRequest,
     ScanRequest,
@@ -156,13 +157,23 @@ async fn responses_above_the_default_quota_take_turns() {
     let mut txn = txn_at(&server, b"key").await;
     let context = Some(txn.context.clone());
     let keys: Vec<Bytes> = (0..70).map(key).collect();
+
+    // The Raft log is smaller than the data, so the store can be busy until it truncates the log.
+    let is_served = |error: &Option<Box<proto::errorpb::Error>>| {
+        assert!(error.as_ref().is_none_or(|it| it.server_is_busy.is_some()), "{error:?}");
+        error.is_none()
+    };
     for key in &keys {
-        assert_eq!(
-            txn.prewrite(10, vec![wire::put(key.clone(), vec![7; 1 << 20].into())]).await,
-            []
-        );
+        let put = wire::put(key.clone(), vec![7; 1 << 20].into());
+        let prewrite = wire::prewrite(context.clone(), 10, vec![put]);
+        let send = async || txn.client.kv_prewrite(prewrite.clone()).await.unwrap().into_inner();
+        let response = eventually("the prewrite is served", send, |it| is_served(&it.region_error));
+        assert_eq!(response.await.errors, []);
+
         let commit = wire::commit(context.clone(), 10, 20, vec![key.clone()]);
-        assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
+        let send = async || txn.client.kv_commit(commit.clone()).await.unwrap().into_inner();
+        let response = eventually("the commit is served", send, |it| is_served(&it.region_error));
+        assert_eq!(response.await.error, None);
     }
 
     let mut lock = wire::pessimistic_lock(context.clone(), 40, key(0));

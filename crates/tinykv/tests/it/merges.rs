@@ -130,9 +130,14 @@ impl TestCluster {
 async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::start(&dir.path().join("source"), 3).await;
-    let txns = cluster.client.txn();
-    create_accounts(&txns).await;
-    let workload = tokio::spawn(async move {
+    create_accounts(&cluster.client.txn()).await;
+
+    // A cancelled commit continues in the background, and could finish after the recovery. The
+    // workload has its own runtime, so that the test can stop that commit too.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let endpoints = cluster.nodes.endpoints();
+    let workload = runtime.spawn(async move {
+        let txns = patient::connect([endpoints]).await.txn();
         for from in (0..ACCOUNTS / 2).cycle() {
             Transfer::to_opposite(from).run(&txns).await.unwrap();
         }
@@ -163,7 +168,7 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     };
     let lost_ids = Vec::from_iter(lost.iter().map(store_id)).join(",");
     cluster.start_merges().await;
-    workload.abort();
+    runtime.shutdown_background();
     cluster.nodes.kill(lost).unwrap();
     assert!(workload.await.unwrap_err().is_cancelled(), "no transfer should fail");
 
