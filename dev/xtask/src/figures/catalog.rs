@@ -132,6 +132,11 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
         ("Idle CPU of all stores, as a share of one core", "idle.cpu_percent", time("%")),
         ("First read after `kill -9` of all stores", "idle.first_read_s", time(" s")),
     ]),
+    ("idle-writes", Tool::Gates, &[
+        // A few one-time writes can double so small a value.
+        ("Disk writes per store and minute", "idle_writes.kib_per_minute",
+            unit(" KiB", Tolerance::Plus(50.0))),
+    ]),
     ("replica", Tool::Gates, &[
         ("Transfer throughput", "replica.mb_per_s", throughput(" MB/s")),
         ("Put p99 latency during the move, relative to none", "replica.p99_ratio", TAIL),

@@ -191,7 +191,7 @@ pub(crate) const SUITES: &[Suite] = &[
     .scaled(1, 30, 15)
     .needs(&[History]),
     Suite::new("emptied-regions", Never, 5, "mass merges", faults::emptied_regions).lane(Alone),
-    Suite::new("gates", Never, 67, "the benchmarks", |root, _| figures::suite(root))
+    Suite::new("gates", Never, 71, "the benchmarks", |root, _| figures::suite(root))
         .needs(&[Program("go"), Program("mysql"), Program("psql"), Variable(tidb::SERVER)])
         .lane(Alone),
     Suite::new("sim-etcd", Nightly, 0, "simulated etcd clients", |root, budget| {
