@@ -289,6 +289,7 @@ impl Commit {
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
+        self.budget.set_blockers(&locks);
 
         // Resolve the locks, and then prewrite the remaining keys again.
         if let Some(Command::Prewrite(unfinished)) = response.left.map(|unfinished| *unfinished) {
@@ -332,7 +333,10 @@ impl Commit {
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
                 return match resolved.blocked_by {
-                    None => self.prewrite(now),
+                    None => {
+                        self.budget.set_blockers(&[]);
+                        self.prewrite(now)
+                    }
                     Some((error, remaining_ttl)) => {
                         self.state = State::Waiting;
                         let wait =
@@ -424,17 +428,18 @@ impl Commit {
     /// Handles a fatal `error`. Rolls the transaction back if it definitely has not committed. If
     /// it may have committed, checks its status.
     fn fail(&mut self, now: Duration, error: Error) -> Output<Finished> {
-        // A write conflict, a missing role or a key mode conflict means that the prewrite can never
-        // succeed, so the failure is definite. After any other error, an earlier attempt may still
-        // be in flight and commit the transaction.
+        // After a write conflict, a missing role, a key mode conflict or an invalid key, the prewrite
+        // can never succeed, so the failure is definite. After any other error, an earlier attempt
+        // may still be in flight and commit the transaction.
         let is_definite = if mutant!("client_reports_undetermined_as_failed") {
             true
         } else if self.may_be_decided {
+            use Code::{KeyModeConflict, KeyTooLarge, RoleMissing};
             matches!(
                 error,
                 Error::WriteConflict { .. }
-                    | Error::Refused { code: Code::RoleMissing | Code::KeyModeConflict, .. }
-            )
+                    | Error::Refused { code: RoleMissing | KeyModeConflict | KeyTooLarge, .. }
+            ) || error == plan::empty_key()
         } else {
             error.kind() != Kind::Undetermined
         };
@@ -607,7 +612,8 @@ impl Machine for Commit {
     type Result = Finished;
 
     fn step(&mut self, now: Duration, input: Input) -> Output<Finished> {
-        match self.advance(now, input) {
+        let result = self.advance(now, input);
+        match self.budget.end_step(now, result) {
             Ok(output) => output,
             Err(error) => self.fail(now, error),
         }

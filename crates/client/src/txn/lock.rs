@@ -249,6 +249,7 @@ impl Lock {
         if let Command::Lock(unfinished) = *unfinished {
             self.remaining_keys = unfinished.keys;
         }
+        self.budget.set_blockers(&locks);
         self.resolve(now, Box::new(Resolver::new(locks, TimeStamp::ZERO)), ResolverInput::Start)
     }
 
@@ -263,7 +264,10 @@ impl Lock {
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
                 return match resolved.blocked_by {
-                    None => self.lock(now),
+                    None => {
+                        self.budget.set_blockers(&[]);
+                        self.lock(now)
+                    }
                     Some((error, remaining_ttl)) => {
                         self.state = State::Locking;
                         let wait =
@@ -283,7 +287,8 @@ impl Machine for Lock {
     type Result = Finished;
 
     fn step(&mut self, now: Duration, input: Input) -> Output<Finished> {
-        self.advance(now, input).unwrap_or_else(|error: Error| {
+        let result = self.advance(now, input);
+        self.budget.end_step(now, result).unwrap_or_else(|error: Error| {
             let start_ts = self.plan.start_ts;
             let for_update_ts = self.for_update_ts;
             let mut keys = self.plan.keys.clone();

@@ -8,9 +8,9 @@ use std::{ops::ControlFlow, time::Duration};
 
 use types::{Bytes, TimeStamp, key};
 
-use super::command::{Command, KeyError, TxnResponse};
+use super::command::{Command, KeyError, Lock, TxnResponse};
 use crate::{
-    Error, Subcode,
+    Error, Kind, Subcode,
     backoff::{Backoff, BackoffReason},
 };
 
@@ -120,6 +120,9 @@ impl<M: Machine> Machine for Retrying<M> {
     }
 }
 
+/// A request that the deadline ends sooner than this is no evidence against its node.
+const CONCLUSIVE_STEP: Duration = Duration::from_secs(2);
+
 /// The timeout, backoff state and first error of one operation.
 #[derive(Debug)]
 pub(super) struct RetryBudget {
@@ -128,13 +131,25 @@ pub(super) struct RetryBudget {
     started: Duration,
     backoff: Backoff,
     first_error: Option<Error>,
+    /// The error for a lock that has not been resolved yet.
+    blocker: Option<Error>,
+    /// The start of the current request or wait.
+    step_started: Duration,
 }
 
 impl RetryBudget {
     pub(super) fn new(operation: &'static str, timeout: Duration, seed: u64) -> RetryBudget {
         let started = Duration::ZERO;
         let backoff = Backoff::new(seed);
-        RetryBudget { operation, timeout, started, backoff, first_error: None }
+        RetryBudget {
+            operation,
+            timeout,
+            started,
+            backoff,
+            first_error: None,
+            blocker: None,
+            step_started: started,
+        }
     }
 
     /// Starts the timeout at `now`.
@@ -179,6 +194,32 @@ impl RetryBudget {
             return Err(self.timeout_error(now));
         }
         Ok(duration)
+    }
+
+    /// Records the locks that the operation has met. An empty list means that they are resolved.
+    pub(super) fn set_blockers(&mut self, locks: &[Lock]) {
+        let error = |lock: &Lock| Error::Locked { lock_ts: lock.start_ts, key: lock.key.clone() };
+        self.blocker = locks.first().map(error);
+    }
+
+    /// Passes the result of a step through. If waiting for a lock has used up the time, the error
+    /// names that lock, and not the node whose request happened to meet the deadline.
+    pub(super) fn end_step<T>(
+        &mut self,
+        now: Duration,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        let step_started = std::mem::replace(&mut self.step_started, now);
+        let was_short = self.remaining(step_started) < CONCLUSIVE_STEP;
+        let is_timeout =
+            |error: &Error| matches!(error.kind(), Kind::Unavailable | Kind::Undetermined);
+        match result {
+            Err(error) if is_timeout(&error) && was_short && self.blocker.is_some() => {
+                self.first_error = self.blocker.take();
+                Err(self.timeout_error(now))
+            }
+            result => result,
+        }
     }
 
     fn timeout_error(&mut self, now: Duration) -> Error {

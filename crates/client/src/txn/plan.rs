@@ -18,9 +18,14 @@ use crate::{
 /// Validates a command, converts its keys to request keys, and splits it into commands that respect
 /// the batch size limits.
 pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command>> {
+    let takes_locks = matches!(command, Command::Prewrite(_) | Command::Lock(_));
     let to_request_key = |key: Bytes| -> Result<Bytes> {
         raw::check_key(&key)?;
-        Ok(layout.request_key(key))
+        let key = layout.request_key(key);
+        if takes_locks {
+            check_lockable(&key)?;
+        }
+        Ok(key)
     };
     let to_request_keys =
         |keys: Vec<Bytes>| keys.into_iter().map(to_request_key).collect::<Result<Vec<Bytes>>>();
@@ -33,7 +38,8 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             vec![Command::Scan { range, limit, keys_only, direction, at }]
         }
         Command::Prewrite(mut prewrite) => {
-            prewrite.primary = to_request_key(prewrite.primary)?;
+            // The primary is checked as a mutation. It is empty if the prewrite locks nothing.
+            prewrite.primary = layout.request_key(prewrite.primary);
             prewrite.secondaries = to_request_keys(prewrite.secondaries)?;
             let mut mutations = std::mem::take(&mut prewrite.mutations);
             for mutation in &mut mutations {
@@ -69,6 +75,15 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             raw::chunks(keys, Bytes::len).map(|keys| with_keys(&keyed, keys)).collect()
         }
     })
+}
+
+/// Rejects a request key that no store accepts, before other regions get locks that name it.
+fn check_lockable(key: &Bytes) -> Result<()> {
+    if key.is_empty() { Err(empty_key()) } else { raw::check_key(key) }
+}
+
+pub(super) fn empty_key() -> crate::Error {
+    crate::Error::refused(types::Code::InvalidRequest, "key must not be empty")
 }
 
 /// Returns the command's list of keys. Returns `None` for commands that have a single key, a range

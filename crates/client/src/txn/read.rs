@@ -125,6 +125,7 @@ impl Read {
             self.is_looking_ahead = true;
             return self.budget.run(now, scan);
         }
+        self.budget.set_blockers(&locks);
         self.resolve(now, Resolver::new(locks, version), ResolverInput::Start)
     }
 
@@ -165,7 +166,10 @@ impl Read {
                 }
 
                 return match resolved.blocked_by.filter(|_| !self.is_looking_ahead) {
-                    None => self.read_remaining(now),
+                    None => {
+                        self.budget.set_blockers(&[]);
+                        self.read_remaining(now)
+                    }
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_bypasses_live_locks") =>
                     {
@@ -213,7 +217,8 @@ impl Machine for Read {
     type Result = Result<Vec<Pair>>;
 
     fn step(&mut self, now: Duration, input: Input) -> Output<Result<Vec<Pair>>> {
-        self.advance(now, input).unwrap_or_else(|error: Error| Output::Done(Err(error)))
+        let result = self.advance(now, input);
+        self.budget.end_step(now, result).unwrap_or_else(|error: Error| Output::Done(Err(error)))
     }
 }
 

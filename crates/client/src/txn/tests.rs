@@ -507,6 +507,47 @@ fn lock_wait_is_capped_by_request_timeout() {
 }
 
 #[test]
+fn invalid_key_fails_a_commit_before_any_lock() {
+    let long = Bytes::from(vec![b'a'; limits::KEY_BYTES_MAX + 1]);
+    for (key, code) in [(Bytes::new(), Code::InvalidRequest), (long, Code::KeyTooLarge)] {
+        for mode in MODES {
+            let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
+            let mut txn = begin(&mut cluster, Locking::Optimistic, mode);
+            txn.put(key.clone(), "new".into());
+            txn.put("z".into(), "new".into());
+
+            let finished = cluster.drive(Commit::new(txn.commit_plan(), TIMEOUT, 3)).unwrap();
+            assert_eq!(finished.result.unwrap_err().code(), code);
+            assert!(cluster.txn_store.locks().is_empty());
+        }
+    }
+}
+
+#[test]
+fn timeout_names_the_lock_unless_a_node_has_used_up_the_time() {
+    let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
+    let mut holder = begin(&mut cluster, Locking::Pessimistic, CommitMode::TwoPhase);
+    lock_keys(&mut cluster, &mut holder, &["a"]).unwrap();
+    let waiter = begin(&mut cluster, Locking::Pessimistic, CommitMode::TwoPhase);
+
+    for (met_at_ms, code) in [(9_990, Code::KeyLocked), (1_000, Code::Timeout)] {
+        let plan = waiter.lock_plan([Bytes::from("a")], lock::LockIntent::Nothing).unwrap();
+        let mut locker = Lock::new(plan, TIMEOUT, 9);
+        locker.step(Duration::ZERO, Input::Start);
+        let output = locker.step(Duration::ZERO, Input::Timestamp(Ok(cluster.next_timestamp())));
+        let Output::Run { command, .. } = output else { panic!("{output:?}") };
+        let response = cluster.command(command, TIMEOUT);
+        locker.step(Duration::from_millis(met_at_ms), Input::Ran(response));
+
+        // The timestamp for the lock's resolution does not arrive before the deadline.
+        let error = Error::Timeout { operation: "timestamp".into(), after: TIMEOUT, cause: None };
+        let output = locker.step(TIMEOUT, Input::Timestamp(Err(error)));
+        let Output::Done(finished) = output else { panic!("{output:?}") };
+        assert_eq!(finished.result.unwrap_err().code(), code);
+    }
+}
+
+#[test]
 fn pessimistic_lock_reads_latest_value_and_blocks_writers() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);

@@ -40,6 +40,9 @@ async fn export_and_import_round_trip_exactly() {
         tinykv(&from, &["export", "--raw", "--prefix", "end", "--format", "csv"]).lines().count(),
         2
     );
+
+    let (_, _, stderr) = run(&from, &["import", "--raw"], br#"{"key":"","value":"1"}"#);
+    assert!(stderr.contains("the key is empty"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -314,6 +314,9 @@ fn fill(
     while batch.len() < BATCH_PAIRS && bytes < BATCH_BYTES {
         let Some((line, pair)) = records.next(warnings)? else { break };
         limits.check(line, &pair)?;
+        if pair.key.is_empty() {
+            warnings.add(line, "the key is empty; records with an empty key overwrite each other");
+        }
         if pair.expire_at_ms.is_some_and(|at| at <= limits.now_ms) {
             warnings.add(
                 line,
