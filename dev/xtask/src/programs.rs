@@ -141,10 +141,10 @@ pub(crate) const PYTHON_MODULE: &str = "libtinykv_python.so";
 
 /// Builds the native module of the Python client, and returns its path.
 pub(crate) fn build_python_module(root: &Path) -> anyhow::Result<PathBuf> {
-    // With `tinykv`, the dependencies have the features of the binary's build, and are reused.
+    // A joint build with `tinykv` would give the module Tokio's signal driver, which breaks daemons.
     let profile = Profile::selected().name();
     let mut command = cargo(root, BUILD_TIMEOUT);
-    command.args(["build", "--profile", profile, "--lib", "-p", "tinykv"]);
+    command.args(["build", "--profile", profile, "--lib"]);
     stream(with_python_module(&mut command))?;
     Ok(target_dir(root)?.join(profile).join(PYTHON_MODULE))
 }
