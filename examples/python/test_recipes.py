@@ -1,5 +1,6 @@
 """Tests the recipes beside this file."""
 
+import asyncio
 import importlib
 import multiprocessing
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ from wsgiref.simple_server import make_server
 
 import pytest
 from fenced_lock import FencedLock, LockLostError
-from job_queue import JobQueue
+from job_queue import AsyncJobQueue, JobQueue
 from sharded_counter import ShardedCounter
 
 import tinykv
@@ -40,6 +41,38 @@ def test_each_job_is_finished_once(tinykv_client):
     assert list(tinykv_client.scan()) == []
 
 
+def test_single_worker_takes_only_its_queue_in_order(tinykv_client):
+    JobQueue("mail/0").push(tinykv_client, "other")
+    queue = JobQueue("mail")
+    for n in range(10):
+        queue.push(tinykv_client, str(n))
+
+    jobs = iter(lambda: queue.take(tinykv_client, LONG), None)
+    assert [job.payload for job in jobs] == [b"%d" % n for n in range(10)]
+
+
+def test_many_workers_rarely_conflict(tinykv_cluster, caplog):
+    caplog.set_level("DEBUG", "tinykv")
+    queue = AsyncJobQueue("mail")
+    finished = []
+
+    async def work(client):
+        while job := await queue.take(client, LONG):
+            assert await queue.finish(client, job)
+            finished.append(int(job.payload))
+
+    async def main():
+        async with tinykv.AsyncClient(tinykv_cluster.endpoints) as client:
+            async with client.transaction() as txn:
+                for n in range(300):
+                    await queue.push(txn, str(n))
+            await asyncio.gather(*(work(client) for _ in range(16)))
+
+    asyncio.run(main())
+    assert sorted(finished) == list(range(300))
+    assert 0 < caplog.text.count("retrying a transaction") < 300
+
+
 def test_former_holder_of_a_lock_cannot_write(tinykv_client):
     lock = FencedLock("report")
     old = lock.acquire(tinykv_client, EXPIRED)
@@ -61,7 +94,9 @@ def test_former_holder_of_a_lock_cannot_write(tinykv_client):
 def test_counter_loses_no_addition(tinykv_client):
     counter = ShardedCounter("visits", shards=3)
     in_threads(lambda n: counter.add(tinykv_client, n), range(50))
+    ShardedCounter("visits/today").add(tinykv_client)
     assert counter.total(tinykv_client) == sum(range(50))
+    assert ShardedCounter("visits", shards=1).total(tinykv_client) == sum(range(50))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
