@@ -47,7 +47,7 @@ pub enum Placement {
 pub(super) struct Outcome {
     /// The reason why some policies were not restored.
     pub(super) skipped: Option<String>,
-    /// A warning that the placement rules are stored, but not met.
+    /// A warning that the placement rules are stored but not met, or were not checked.
     pub(super) unmet: Option<String>,
 }
 
@@ -70,6 +70,24 @@ pub(super) async fn restore(
         Ok(unmet) => Ok(Outcome { skipped: None, unmet }),
         Err(error) => Ok(Outcome { skipped: Some(rejection(error)?), unmet: None }),
     }
+}
+
+/// Finds the conflicts that would fail [`restore`], and writes nothing.
+pub(super) async fn check(
+    client: &Client,
+    policies: &Policies,
+    on_conflict: OnConflict,
+    placement: Placement,
+) -> Result<Outcome> {
+    let existing = match with_retries(async || client.policies().await).await {
+        Ok(existing) => existing,
+        Err(error) => return Ok(Outcome { skipped: Some(rejection(error)?), unmet: None }),
+    };
+
+    let changed = differences(policies, &existing, on_conflict, placement)?;
+    let warning = "the restore would also change resource groups or rules; a dry run does not \
+                   check that the cluster accepts them";
+    Ok(Outcome { skipped: None, unmet: (!changed.is_empty()).then(|| warning.to_owned()) })
 }
 
 /// Returns the placement rules for a restore that selects or moves keys. Omits the groups that
@@ -147,22 +165,7 @@ async fn write_differences(
         existing => existing?,
     };
 
-    let mut changed = Vec::new();
-    if on_conflict == OnConflict::Overwrite {
-        changed.extend(existing.keys().filter(|name| !policies.contains_key(name)));
-    }
-    for (name @ (kind, id), definition) in policies {
-        match (existing.get(name), on_conflict) {
-            _ if *kind == PolicyKind::PlacementRules && placement == Placement::Skip => {}
-            (Some(current), _) if current == definition => {}
-            (Some(current), _)
-                if *kind == PolicyKind::PlacementRules
-                    && Bundle::parse(current)? == Bundle::parse(definition)? => {}
-            (Some(_), OnConflict::Keep) => {}
-            (Some(_), OnConflict::Fail) => return Err(Error::PolicyConflict(*kind, id.clone())),
-            (Some(_), OnConflict::Overwrite) | (None, _) => changed.push(name),
-        }
-    }
+    let changed = differences(policies, &existing, on_conflict, placement)?;
 
     // Rule groups may be valid only together, so they change in one request.
     let (groups, others): (BTreeSet<_>, BTreeSet<_>) =
@@ -195,6 +198,32 @@ async fn write_differences(
         with_retries(async || client.set_policy(*kind, id, policies.get(name)).await).await?;
     }
     Ok(unmet)
+}
+
+/// Returns the names of the policies to write or to remove.
+fn differences<'a>(
+    policies: &'a Policies,
+    existing: &'a Policies,
+    on_conflict: OnConflict,
+    placement: Placement,
+) -> Result<Vec<&'a (PolicyKind, String)>> {
+    let mut changed = Vec::new();
+    if on_conflict == OnConflict::Overwrite {
+        changed.extend(existing.keys().filter(|name| !policies.contains_key(name)));
+    }
+    for (name @ (kind, id), definition) in policies {
+        match (existing.get(name), on_conflict) {
+            _ if *kind == PolicyKind::PlacementRules && placement == Placement::Skip => {}
+            (Some(current), _) if current == definition => {}
+            (Some(current), _)
+                if *kind == PolicyKind::PlacementRules
+                    && Bundle::parse(current)? == Bundle::parse(definition)? => {}
+            (Some(_), OnConflict::Keep) => {}
+            (Some(_), OnConflict::Fail) => return Err(Error::PolicyConflict(*kind, id.clone())),
+            (Some(_), OnConflict::Overwrite) | (None, _) => changed.push(name),
+        }
+    }
+    Ok(changed)
 }
 
 /// Stores `bundles`. Returns a warning if the stores cannot satisfy them.

@@ -51,6 +51,8 @@ pub struct RestoreOptions {
     pub on_conflict: OnConflict,
     /// How to handle the backup's placement rules.
     pub placement: Placement,
+    /// Whether to only count the changes. The restore still reads and checks all needed chunks.
+    pub is_dry_run: bool,
 }
 
 /// How a restore treats an existing key that the backup lacks, or whose value differs from the
@@ -70,6 +72,8 @@ pub enum OnConflict {
 /// The summary of a completed restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreSummary {
+    /// The number of selected pairs in the backup.
+    pub read: u64,
     /// The number of pairs written. Pairs that already matched the backup and have no TTL are
     /// skipped.
     pub written: u64,
@@ -131,6 +135,7 @@ pub(super) async fn restore_pinned(
         overlay: Arc::new(replay.overlay),
         options,
         progress,
+        read: AtomicU64::new(0),
         written: AtomicU64::new(0),
         removed: AtomicU64::new(0),
         has_kept_keys: AtomicBool::new(false),
@@ -174,17 +179,21 @@ pub(super) async fn restore_pinned(
     let routes = plan.routes.iter().filter(|route| key_modes.contains(&route.key_mode)).collect();
     let policies = run.restore_policies(manifest, &tasks, routes, state.api_mode).await?;
     warnings.extend(policies.unmet);
-    for keyspace in &plan.create {
-        with_retries(async || client.create_keyspace(keyspace).await).await?;
-    }
-    for batch in tasks.chunks(STEPS_PER_BATCH) {
-        // Spreading only speeds up the restore. If the cluster has a problem, the writes report it.
-        let _ = presplit::spread(client, state.api_mode, batch).await;
-        run.run_pass(batch, Pass::Write).await?;
+    if options.is_dry_run {
+        run.run_pass(&tasks, Pass::Write).await?;
+    } else {
+        for keyspace in &plan.create {
+            with_retries(async || client.create_keyspace(keyspace).await).await?;
+        }
+        for batch in tasks.chunks(STEPS_PER_BATCH) {
+            // Spreading only speeds up the restore. If the cluster has a problem, the writes report it.
+            let _ = presplit::spread(client, state.api_mode, batch).await;
+            run.run_pass(batch, Pass::Write).await?;
+        }
     }
 
     // A restore of a prefix is an ordinary write to a keyspace that has its own history.
-    if options.target == Target::all() && key_modes.contains(&KeyMode::Txn) {
+    if !options.is_dry_run && options.target == Target::all() && key_modes.contains(&KeyMode::Txn) {
         let is_repair = manifest.header.cluster == client.cluster_id()
             || run.has_kept_keys.load(Ordering::Relaxed);
         let history = if is_repair { History::Continues } else { History::Begins };
@@ -193,6 +202,7 @@ pub(super) async fn restore_pinned(
     }
 
     Ok(RestoreSummary {
+        read: run.read.into_inner(),
         written: run.written.into_inner(),
         removed: run.removed.into_inner(),
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
@@ -214,7 +224,7 @@ fn select(steps: &[Step], key_mode: KeyMode, range: &KeyRange) -> Vec<Step> {
 enum Pass {
     /// Checks for keys that conflict with the backup.
     Check,
-    /// Writes the differences.
+    /// Writes the differences, or only counts them in a dry run.
     Write,
 }
 
@@ -224,6 +234,7 @@ struct Run<'a> {
     overlay: Arc<Overlay>,
     options: &'a RestoreOptions,
     progress: &'a Progress,
+    read: AtomicU64,
     written: AtomicU64,
     removed: AtomicU64,
     /// Whether the cluster keeps a key that conflicts with the backup.
@@ -287,9 +298,17 @@ impl Run<'_> {
         }
         let Run { client, options, .. } = *self;
         let RestoreOptions { on_conflict, placement, .. } = *options;
+        let restore = async |wanted, on_conflict| {
+            if options.is_dry_run {
+                policies::check(client, wanted, on_conflict, placement).await
+            } else {
+                policies::restore(client, wanted, on_conflict, placement).await
+            }
+        };
+
         let is_partial = options.keyspace.is_some() || options.target != Target::all();
         if !is_partial && routes.iter().all(|route| route.target.from == route.target.to) {
-            return policies::restore(client, &manifest.policies, on_conflict, placement).await;
+            return restore(&manifest.policies, on_conflict).await;
         }
 
         // Without keyspaces, only the data shows which key mode the rules refer to.
@@ -316,7 +335,7 @@ impl Run<'_> {
                 on_conflict
             };
 
-        let mut outcome = policies::restore(client, &wanted, on_conflict, placement).await?;
+        let mut outcome = restore(&wanted, on_conflict).await?;
         if wanted.len() < manifest.policies.len() {
             outcome.skipped.get_or_insert_with(|| reason.to_owned());
         }
@@ -360,7 +379,8 @@ impl Run<'_> {
             };
             let is_before =
                 |pair: &ExpiringPair| page.range.end.is_empty() || pair.key < page.range.end;
-            let in_page = std::iter::from_fn(|| expected.next_if(is_before)).collect();
+            let in_page: Vec<_> = std::iter::from_fn(|| expected.next_if(is_before)).collect();
+            let read = in_page.len() as u64;
 
             let changes = changes(in_page, &page.pairs, RealClock::new().wall_ms());
             if self.options.on_conflict == OnConflict::Fail
@@ -369,6 +389,7 @@ impl Run<'_> {
                 return Err(Error::Conflict(key));
             }
             if pass == Pass::Write {
+                self.read.fetch_add(read, Ordering::Relaxed);
                 self.write(step.key_set, changes, &page.pairs).await?;
             }
         }
@@ -410,7 +431,9 @@ impl Run<'_> {
             puts.retain(|put| existing.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
         }
         let bytes = puts.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        let (written, removed) = if keep_existing {
+        let (written, removed) = if self.options.is_dry_run {
+            (puts.len() as u64, if keep_existing { 0 } else { deletes.len() as u64 })
+        } else if keep_existing {
             (write_missing(self.client, key_set, puts).await?, 0)
         } else {
             let counts = (puts.len() as u64, deletes.len() as u64);

@@ -115,6 +115,15 @@ async fn only_missing_restores_deleted_keys_and_keeps_newer_writes() {
         }
         tinykv(&live, &["delete", "deleted"]);
 
+        for (flag, effect) in [
+            ("--only-missing", "write 1 key and remove 0 keys\n"),
+            ("--overwrite", "write 2 keys and remove 1 key\n"),
+        ] {
+            let dry_run = tinykv(&live, &["restore", dir, flag, "--dry-run"]);
+            assert!(dry_run.ends_with(effect), "{dry_run}");
+            assert_eq!(scan(&live, &[]), "added\tnew\nchanged\tnew\n");
+        }
+
         assert!(failure(&live, &["restore", dir]).contains("--only-missing"));
         assert!(tinykv(&live, &["restore", dir, "--only-missing"]).ends_with(": 1 key written\n"));
         assert_eq!(scan(&live, &[]), "added\tnew\nchanged\tnew\ndeleted\told\n");

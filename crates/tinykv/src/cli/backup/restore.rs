@@ -31,7 +31,7 @@ use crate::cli::{
 #[command(
     after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore the \
          newest backup into an empty cluster\n  tinykv restore /mnt/backups \
-         --only-missing                   restore deleted keys into a live cluster\n  tinykv \
+         --only-missing --dry-run         test a backup, and change nothing\n  tinykv \
          restore /mnt/backups --keyspace shop                  restore one keyspace\n  tinykv \
          restore /mnt/backups --backup 20260131                restore the newest backup of that \
          day\n  tinykv restore /mnt/backups --prefix user/ --to old-user/    restore some keys \
@@ -70,7 +70,8 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore the keys under this new prefix, which replaces the prefix given with --prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     to: Option<Key>,
-    /// Restore only keys that do not exist, and leave all existing keys unchanged.
+    /// Restore only keys that do not exist, and leave all existing keys unchanged. This also
+    /// revives the keys that applications have deleted on purpose, so narrow it with --prefix.
     #[arg(long, conflicts_with = "overwrite")]
     only_missing: bool,
     /// Make the restored key range match the backup exactly: replace changed values, and delete
@@ -80,6 +81,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// Skip the confirmation prompt for --overwrite.
     #[arg(long, requires = "overwrite")]
     yes: bool,
+    /// Read the backup and count the keys that would change, but write nothing to the cluster.
+    #[arg(long)]
+    dry_run: bool,
     /// Ignore the backup's placement rules, and keep those of the cluster.
     #[arg(long)]
     skip_placement: bool,
@@ -127,6 +131,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         keyspace: args.keyspace,
         on_conflict,
         placement,
+        is_dry_run: args.dry_run,
     };
 
     let source = match args.at {
@@ -154,7 +159,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         Source::Backup(_) => backup.clone(),
         Source::Point(_, wall) => format!("{backup} and the changes up to {wall}"),
     };
-    if args.overwrite {
+    if args.overwrite && !args.dry_run {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
 
@@ -200,6 +205,8 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
             let json = json!({
                 "backup": backup,
                 "timestamp": ts.0,
+                "dry_run": args.dry_run,
+                "read": summary.read,
                 "written": summary.written,
                 "removed": summary.removed,
                 "created_keyspaces": summary.created_keyspaces,
@@ -208,6 +215,12 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
             });
             format!("{json}\n")
         }
+        Format::Table | Format::Plain if args.dry_run => format!(
+            "dry run of {name}: read {}; a restore would write {} and remove {}\n",
+            keys(summary.read),
+            keys(summary.written),
+            keys(summary.removed)
+        ),
         Format::Table | Format::Plain => match summary.removed {
             0 => format!("restored {name}: {} written\n", keys(summary.written)),
             removed => {

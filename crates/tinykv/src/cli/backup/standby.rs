@@ -19,7 +19,7 @@ use crate::cli::output;
 
 /// The standby options of `tinykv restore`. A standby is always a copy of the whole cluster.
 #[derive(Debug, Args)]
-#[group(conflicts_with_all = ["at", "backup", "keyspace", "prefix", "to", "only_missing", "overwrite"])]
+#[group(conflicts_with_all = ["at", "backup", "keyspace", "prefix", "to", "only_missing", "overwrite", "dry_run"])]
 pub(super) struct StandbyArgs {
     /// Make an empty cluster a read-only standby, and keep replaying the continuous backup into it.
     #[arg(long)]
