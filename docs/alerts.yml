@@ -103,7 +103,7 @@ groups:
         expr: max by (job, namespace, cluster) (tinykv_scheduler_health_problem{problem="old_locks"}) > 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "Locks hold back the resolved timestamp on {{ $value }} stores" }
+        annotations: { summary: "Old transactions hold locks on {{ $value }} stores" }
       - alert: TinykvNetworkSlow
         expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="network_slow"}) > 0
         for: 1m

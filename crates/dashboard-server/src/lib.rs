@@ -8,6 +8,7 @@
 //! | `cache` | on-demand computation that all open pages share |
 //! | `facts`, `view` | the nodes, the regions and the health, on demand |
 //! | `transactions` | locks, lock waits and safe points, on demand |
+//! | `workload` | hot keys, clients and space by prefix, on demand |
 //! | `diagnostics` | the routes for `tinykv debug bundle` |
 //! | `nodes`, `service` | calls to other nodes, and calls from other members |
 //!
@@ -30,6 +31,7 @@ mod tests;
 mod timeline;
 mod transactions;
 mod view;
+mod workload;
 
 use std::{sync::Arc, time::Duration};
 
@@ -100,6 +102,7 @@ fn collect(
     let (view, view_worker) = cache::new();
     let (listing, listing_worker) = cache::new();
     let (transactions, transactions_worker) = cache::new();
+    let (top, top_worker) = cache::new();
     let metrics = [Metric::ReadBytes, Metric::WrittenBytes, Metric::ReadKeys, Metric::WrittenKeys];
     let heatmap_cache = |metric| {
         let (cache, worker) = cache::new();
@@ -107,6 +110,7 @@ fn collect(
     };
     let (heatmaps, heatmap_workers): (_, Vec<_>) = metrics.into_iter().map(heatmap_cache).unzip();
 
+    let nodes = Arc::new(Nodes::new(pd.clone(), config));
     let view = Arc::new(view);
     let listing = Arc::new(listing);
     let source = ClusterSource {
@@ -117,16 +121,18 @@ fn collect(
         view: Arc::clone(&view),
         listing: Arc::clone(&listing),
         transactions,
+        top,
+        nodes: Arc::clone(&nodes),
+        scans: Default::default(),
         heatmaps,
     };
 
     // One task runs the recorder and all workers.
-    let nodes = Nodes::new(pd.clone(), config);
     let usage = UsageMeter::new(Arc::clone(&clock));
     let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()), usage };
     let draining = listen::until_draining(process.phase());
     tasks.spawn(async move {
-        let nodes = &nodes;
+        let nodes = &*nodes;
         let local = &local;
         let recorder = &recorder;
         let view = &*view;
@@ -146,9 +152,12 @@ fn collect(
         let transactions = transactions_worker.run(move || async move {
             Some((transactions::gather(nodes, clock.wall_ms()).await?, Duration::ZERO))
         });
+        let top = top_worker
+            .run(move || async move { Some((workload::top(nodes).await?, Duration::ZERO)) });
 
-        let work =
-            async { tokio::join!(recorder.run(nodes), views, transactions, join_all(heatmaps)) };
+        let work = async {
+            tokio::join!(recorder.run(nodes), views, transactions, top, join_all(heatmaps))
+        };
         tokio::select! {
             _ = work => {}
             () = draining => {}

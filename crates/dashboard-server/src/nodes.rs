@@ -12,7 +12,7 @@ use std::{
 use client::{ClusterState, dial};
 use config::Config;
 use futures_util::future::join_all;
-use health::{Faults, ImpairedStores, KeyFormat, RegionSummary, gc::GcState};
+use health::{Faults, ImpairedStores, KeyFormat, RegionSummary, gc::GcState, workload::Monitor};
 use http_body_util::BodyExt as _;
 use proto::internal::{
     NodeSecurity, NodeUsage, ProbeRequest, StoreProbe, console_client::ConsoleClient,
@@ -134,6 +134,13 @@ impl Nodes {
             names.insert(keyspace.id, keyspace.name.clone());
         }
         Some(KeyFormat { state, keyspaces: names })
+    }
+
+    /// Returns the connections to all stores, or `None` if the scheduler has failed.
+    pub(crate) fn monitor(&self, timeout: Duration) -> Option<Monitor> {
+        let topology = self.topology()?;
+        let stores = topology.live_stores().map(|store| (store.id, self.store(store))).collect();
+        Some(Monitor { cluster_id: self.cluster_id(), stores, keys: self.key_format()?, timeout })
     }
 
     /// Returns the progress of backups and of a standby, or `None` if the scheduler has failed.

@@ -16,8 +16,10 @@ use crate::{
     cache::Cache,
     describe,
     history::History,
+    nodes::Nodes,
     recorder::Recorder,
     view::{View, problem},
+    workload::{PAGE_TIMEOUT, Scans},
 };
 
 /// The data behind one member's dashboard.
@@ -30,6 +32,9 @@ pub(crate) struct ClusterSource {
     /// A second view for large clusters, which only the pages that show regions request.
     pub(crate) listing: Arc<Cache<View>>,
     pub(crate) transactions: Cache<model::Transactions>,
+    pub(crate) top: Cache<model::Tables>,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) scans: Scans,
     pub(crate) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
 }
 
@@ -40,7 +45,19 @@ fn not_ready() -> Problem {
     )
 }
 
+fn parse_key(text: &str) -> model::Result<Bytes> {
+    parse::bytes::key(text).map(Bytes::from).map_err(|reason| {
+        let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
+        problem(format!("invalid key: {reason}"), remedy)
+    })
+}
+
 impl ClusterSource {
+    fn layouts(&self, keyspace: &str) -> model::Result<Vec<KeyLayout>> {
+        let layouts = self.pd.scheduler().inspect(|it| layouts(it.state(), keyspace.trim()));
+        layouts.map_err(|_| not_ready())?
+    }
+
     async fn view(&self) -> model::Result<Arc<View>> {
         self.view.get().await.ok_or_else(not_ready)
     }
@@ -106,16 +123,9 @@ impl Source for ClusterSource {
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {
-        let key = parse::bytes::key(key).map_err(|reason| {
-            let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
-            problem(format!("invalid key: {reason}"), remedy)
-        })?;
-        let layouts =
-            self.pd.scheduler().inspect(|member| layouts(member.state(), keyspace.trim()));
-        let layouts = layouts.map_err(|_| not_ready())??;
-        let encode =
-            |layout: &KeyLayout| layout.region_key(&layout.request_key(key.clone().into()));
-        Ok(layouts.iter().map(encode).collect())
+        let key = parse_key(key)?;
+        let encode = |layout: &KeyLayout| layout.region_key(&layout.request_key(key.clone()));
+        Ok(self.layouts(keyspace)?.iter().map(encode).collect())
     }
 
     async fn heatmap(&self, metric: Metric) -> model::Result<model::Heatmap> {
@@ -126,6 +136,19 @@ impl Source for ClusterSource {
 
     async fn transactions(&self) -> model::Result<model::Transactions> {
         self.transactions.get().await.as_deref().cloned().ok_or_else(not_ready)
+    }
+
+    async fn top(&self) -> model::Result<model::Tables> {
+        self.top.get().await.as_deref().cloned().ok_or_else(not_ready)
+    }
+
+    async fn space(&self, prefix: &str, keyspace: &str) -> model::Result<model::Tables> {
+        let keyspace = match keyspace.trim() {
+            "" => None,
+            name => self.layouts(name)?[0].keyspace(),
+        };
+        let monitor = self.nodes.monitor(PAGE_TIMEOUT).ok_or_else(not_ready)?;
+        self.scans.get(monitor, keyspace, parse_key(prefix)?).await
     }
 
     async fn operators(&self) -> model::Result<Vec<model::Operator>> {

@@ -1,42 +1,36 @@
 //! Collects the locks, the lock waits and the safe points while the transactions page is open.
 
-use std::collections::BTreeMap;
-
 use dashboard::model::{self, Problem};
-use futures_util::future::join_all;
 use health::{
-    KeyFormat,
     format::{age, escape},
     gc::{Barrier, GcState, Holder},
 };
-use proto::internal::{ListTransactionsRequest, LockHolder, StoreTransactions};
-use types::{StoreId, TimeStamp, barrier::BarrierName};
+use types::{TimeStamp, barrier::BarrierName};
 
 use crate::{
-    nodes::{Called, Failure, Nodes, call},
+    nodes::{CALL_TIMEOUT, Nodes},
     view::problem,
 };
-
-const HOLDERS_MAX: usize = 100;
-const WAITS_MAX: usize = 200;
 
 /// Asks all stores and the scheduler leader. Returns `None` if the scheduler has failed.
 pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
     let topology = nodes.topology()?;
-    let keys = nodes.key_format()?;
+    let monitor = nodes.monitor(CALL_TIMEOUT)?;
+    let (locks, gc) = tokio::join!(monitor.locks(None, now_ms), nodes.gc_state(&topology, now_ms));
 
-    let mut scans = Vec::new();
-    // In a raw cluster, the lock column family may hold user data.
-    if !topology.state.txn_ranges().is_empty() {
-        for store in topology.live_stores() {
-            let request = ListTransactionsRequest { cluster_id: nodes.cluster_id() };
-            let scan = call(async move { nodes.store(store)?.list_transactions(request).await });
-            scans.push(async move { (store.id, scan.await) });
-        }
-    }
-    let (scans, gc) = tokio::join!(join_all(scans), nodes.gc_state(&topology, now_ms));
+    let mut transactions = model::Transactions::default();
+    transactions.tables.push(locks.holder_table());
+    transactions.tables.extend(Some(locks.waiter_table()).filter(|table| !table.rows.is_empty()));
+    transactions.waits.extend(locks.waiters.into_iter().map(|waiter| model::Wait {
+        waiter_ts: waiter.start_ts,
+        holder_ts: waiter.holder_ts,
+        key: waiter.key.label,
+    }));
 
-    let mut transactions = merge(scans, &keys);
+    let warnings = locks.warnings.into_iter().map(|message| Problem { message, remedy: None });
+    let failures = locks.failures.iter().map(|failure| failure.finding().into());
+    transactions.warnings.extend(warnings.chain(failures));
+
     match gc {
         Ok(gc) => add_safe_points(&mut transactions, &gc, now_ms),
         Err(reason) => {
@@ -46,70 +40,6 @@ pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transact
         }
     }
     Some(transactions)
-}
-
-/// Merges the stores' lists. A transaction may hold locks on several stores.
-fn merge(
-    scans: Vec<(StoreId, Called<StoreTransactions>)>,
-    keys: &KeyFormat,
-) -> model::Transactions {
-    let mut merged = model::Transactions::default();
-    let mut holders = BTreeMap::<u64, LockHolder>::new();
-    for (store, scan) in scans {
-        merged.warnings.extend(warning(store, &scan));
-        let Ok(scan) = scan else { continue };
-
-        // A transaction may hold locks on several stores.
-        for found in scan.holders {
-            let Some(known) = holders.get_mut(&found.start_ts) else {
-                holders.insert(found.start_ts, found);
-                continue;
-            };
-            known.locks = known.locks.saturating_add(found.locks);
-            known.ttl_ms = known.ttl_ms.max(found.ttl_ms);
-            known.has_prewrite |= found.has_prewrite;
-            known.first_key = found.first_key.min(known.first_key.clone());
-        }
-
-        merged.waits.extend(scan.waits.iter().map(|wait| model::Wait {
-            waiter_ts: wait.waiter_ts,
-            holder_ts: wait.holder_ts,
-            key: keys.request_key(&wait.key),
-        }));
-    }
-
-    merged.waits.truncate(WAITS_MAX);
-    merged.locks.extend(holders.into_values().take(HOLDERS_MAX).map(|holder| {
-        let started_ms = TimeStamp(holder.start_ts).physical_ms();
-        model::LockHolder {
-            start_ts: holder.start_ts,
-            started_ms,
-            expires_ms: started_ms.saturating_add(holder.ttl_ms),
-            kind: if holder.has_prewrite { "prewrite" } else { "pessimistic" }.to_owned(),
-            primary: keys.request_key(&holder.primary),
-            key: keys.request_key(&holder.first_key),
-            locks: usize::try_from(holder.locks).unwrap_or(usize::MAX),
-        }
-    }));
-    merged
-}
-
-fn warning(store: StoreId, scan: &Called<StoreTransactions>) -> Option<Problem> {
-    match scan {
-        Ok(scan) if scan.is_complete => None,
-        Ok(StoreTransactions { scanned_locks, .. }) => Some(Problem {
-            message: format!("only the first {scanned_locks} locks of store {store} were scanned"),
-            remedy: None,
-        }),
-        Err(Failure::TooOld) => Some(problem(
-            format!("store {store} runs an older release, so its locks and lock waits are missing"),
-            "upgrade the store",
-        )),
-        Err(Failure::Failed(reason)) => Some(problem(
-            format!("cannot list the locks of store {store}: {reason}"),
-            "start the store, or check its log and the network",
-        )),
-    }
 }
 
 fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms: u64) {
@@ -177,42 +107,9 @@ fn describe_collector(gc: &GcState) -> String {
 
 #[cfg(test)]
 mod tests {
-    use client::ClusterState;
     use serde_json::json;
-    use types::ApiMode;
 
     use super::*;
-
-    #[test]
-    fn locks_of_one_transaction_are_merged_and_gaps_are_explained() {
-        let holder = |ms: u64, key: &'static [u8], ttl_ms| LockHolder {
-            start_ts: TimeStamp::compose(ms, 0).0,
-            ttl_ms,
-            primary: b"x\0\0\0p"[..].into(),
-            first_key: key.into(),
-            locks: 2,
-            has_prewrite: ttl_ms == 9,
-        };
-        let scan = |holders, is_complete| {
-            Ok(StoreTransactions { holders, is_complete, ..StoreTransactions::default() })
-        };
-
-        let scans = [
-            scan(vec![holder(20, b"x\0\0\0z", 3)], true),
-            scan(vec![holder(10, b"x\0\0\0c", 3), holder(20, b"x\0\0\0b", 9)], false),
-            Err(Failure::TooOld),
-            Err(Failure::Failed("connection refused".to_owned())),
-        ];
-        let state = ClusterState { api_mode: ApiMode::V2, key_mode: None };
-        let keys = KeyFormat { state, keyspaces: [(0, "DEFAULT".to_owned())].into() };
-
-        let merged = merge((1..).map(StoreId).zip(scans).collect(), &keys);
-        let locks = merged.locks.iter().map(|l| (l.expires_ms, l.locks, &*l.kind, &*l.key));
-        let expected =
-            [(13, 2, "pessimistic", "[DEFAULT txn] c"), (29, 4, "prewrite", "[DEFAULT txn] b")];
-        assert_eq!(locks.collect::<Vec<_>>(), expected);
-        assert_eq!(merged.warnings.len(), 3);
-    }
 
     #[test]
     fn only_a_holder_behind_the_life_time_is_blocking() {

@@ -293,8 +293,7 @@ fn findings(
     health: Health,
 ) -> (Vec<Problem>, Vec<Problem>) {
     let convert = |findings: Vec<Finding>| -> Vec<Problem> {
-        let convert = |Finding { message, remedy, .. }| Problem { message, remedy };
-        findings.into_iter().map(convert).collect()
+        findings.into_iter().map(Problem::from).collect()
     };
 
     if !facts.has_leader() {

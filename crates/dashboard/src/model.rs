@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+pub use health::workload::{Cell, Table};
 use serde::Serialize;
 
 /// The result of reading from a [`Source`]. A page shows the error in place of its content.
@@ -38,6 +39,10 @@ pub trait Source: Send + Sync {
     async fn heatmap(&self, metric: Metric) -> Result<Heatmap>;
     /// Returns the old locks, the lock waits and the safe points.
     async fn transactions(&self) -> Result<Transactions>;
+    /// Returns the busiest and the most contended keys, the heaviest clients and the slow requests.
+    async fn top(&self) -> Result<Tables>;
+    /// Returns the space below a prefix so far. The scan continues while this method is called.
+    async fn space(&self, prefix: &str, keyspace: &str) -> Result<Tables>;
     /// Returns the operators that are running.
     async fn operators(&self) -> Result<Vec<Operator>>;
     /// Returns the recent events, newest first.
@@ -53,6 +58,12 @@ pub struct Problem {
     pub message: String,
     /// What the operator can do. Commands are in backticks.
     pub remedy: Option<String>,
+}
+
+impl From<health::Finding> for Problem {
+    fn from(finding: health::Finding) -> Problem {
+        Problem { message: finding.message, remedy: finding.remedy }
+    }
 }
 
 /// The cluster's health and size.
@@ -329,8 +340,8 @@ pub struct Heatmap {
 /// The state of transactions and garbage collection.
 #[derive(Clone, Debug, Default)]
 pub struct Transactions {
-    /// The oldest transactions that hold locks, oldest first. At most 100.
-    pub locks: Vec<LockHolder>,
+    /// The lock holders and their waiters.
+    pub tables: Vec<Table>,
     /// The edges of the wait-for graph. At most 200.
     pub waits: Vec<Wait>,
     /// The safe points.
@@ -343,23 +354,19 @@ pub struct Transactions {
     pub warnings: Vec<Problem>,
 }
 
-/// A transaction that holds locks.
+/// A report about the applications.
 #[derive(Clone, Debug, Default)]
-pub struct LockHolder {
-    /// The transaction's start timestamp.
-    pub start_ts: u64,
-    /// The time of the start timestamp.
-    pub started_ms: u64,
-    /// When the locks expire without a heartbeat.
-    pub expires_ms: u64,
-    /// The kind of lock, such as "pessimistic" or "prewrite".
-    pub kind: String,
-    /// The primary key.
-    pub primary: String,
-    /// The first locked key.
-    pub key: String,
-    /// The number of locks found.
-    pub locks: usize,
+pub struct Tables {
+    /// The parts of the report.
+    pub tables: Vec<Table>,
+    /// The reasons why the report is incomplete.
+    pub warnings: Vec<Problem>,
+}
+
+impl From<Problem> for Tables {
+    fn from(problem: Problem) -> Tables {
+        Tables { tables: Vec::new(), warnings: vec![problem] }
+    }
 }
 
 /// A transaction that waits for another transaction's lock.

@@ -15,11 +15,12 @@ use crate::model::*;
 /// The text in every string of the fixed source.
 const HOSTILE: &str = "<script>alert('\"x\"')</script>";
 
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 10] = [
     "",
     "/nodes",
     "/regions",
     "/regions?q=%22%3E%3Cscript%3Ealert(&keyspace=%22%3E%3Cscript%3Ealert(",
+    "/regions?measure=yes&prefix=%22%3E%3Cscript%3Ealert(",
     "/regions/2",
     "/heatmap",
     "/transactions",
@@ -118,13 +119,21 @@ impl Source for Fixed {
 
     async fn transactions(&self) -> Result<Transactions> {
         self.respond(Transactions {
-            locks: vec![LockHolder { primary: text(), key: text(), ..LockHolder::default() }],
+            tables: tables().tables,
             waits: vec![Wait { waiter_ts: 2, holder_ts: 1, key: text() }],
             safe_points: vec![SafePoint::default()],
             holders: vec![SafePointHolder { name: text(), ..SafePointHolder::default() }],
             collector: text(),
             warnings: vec![problem()],
         })
+    }
+
+    async fn top(&self) -> Result<Tables> {
+        self.respond(tables())
+    }
+
+    async fn space(&self, _: &str, _: &str) -> Result<Tables> {
+        self.respond(tables())
     }
 
     async fn operators(&self) -> Result<Vec<Operator>> {
@@ -145,6 +154,12 @@ impl Source for Fixed {
         let description = text();
         vec![Setting { name, value, origin, is_default: false, description }]
     }
+}
+
+fn tables() -> Tables {
+    let rows = vec![vec![Cell::Text(text()), Cell::Key(text()), Cell::Bytes(1)]];
+    let table = Table { columns: &["Client", "Key", "Size"], rows, ..Table::default() };
+    Tables { tables: vec![table], warnings: vec![problem()] }
 }
 
 async fn get(source: Fixed, path: &str) -> (StatusCode, HeaderMap, String) {

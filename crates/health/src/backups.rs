@@ -1,4 +1,4 @@
-//! The progress of continuous backups and of a standby, and the findings that follow from it.
+//! The progress of backups and of a standby, and the findings that follow from it.
 //!
 //! The structs are serialized as JSON output, so fields may be added but not renamed or removed.
 
@@ -14,10 +14,17 @@ use crate::{
 /// waits two minutes for its lease in an object store. docs/alerts.yml uses the same limit.
 const CHECKPOINT_AGE_SECONDS_MAX: u64 = 300;
 
-/// The continuous backups that a cluster feeds, and the one that it replays.
+/// A longer time without a backup gets a note. It is no problem, because a single backup may have
+/// been all that the operator wanted. docs/alerts.yml uses the same limit.
+const BACKUP_AGE_SECONDS_MAX: u64 = 30 * 3600;
+
+/// The backups of a cluster, and the continuous backup that it replays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backups {
+    /// The time since the last backup completed, if one has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_backup_age_seconds: Option<u64>,
     /// The continuous backups of this cluster, including those that have stopped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub continuous_backups: Vec<BackupProgress>,
@@ -57,6 +64,23 @@ impl Backups {
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         let backups = self.continuous_backups.iter().map(BackupProgress::finding);
         self.standby.iter().map(StandbyProgress::finding).chain(backups)
+    }
+
+    /// Returns a note with the age of the last backup. It has a remedy if backups have stopped.
+    pub fn age_note(&self) -> Option<Finding> {
+        let seconds = self.last_backup_age_seconds?;
+        let message = format!("the last backup completed {} ago", age(seconds));
+
+        // A continuous backup has its own finding.
+        if seconds <= BACKUP_AGE_SECONDS_MAX || !self.continuous_backups.is_empty() {
+            return Some(Finding::without_remedy(message));
+        }
+        let message = format!("{message}, so backups may have stopped");
+        Some(Finding::joined(
+            &message,
+            "; ",
+            "check the job that runs `tinykv backup`, and its log",
+        ))
     }
 
     /// Returns whether the GC barrier `name` belongs to a continuous backup.
@@ -127,6 +151,17 @@ mod tests {
         let backups = json!({ "continuous_backups": [backup], "standby": standby });
         let backups: Backups = serde_json::from_value(backups).unwrap();
         backups.findings().map(|finding| finding.remedy.is_some()).collect()
+    }
+
+    #[test]
+    fn missed_nightly_backup_gets_a_remedy() {
+        let has_remedy = |hours: u64| {
+            let backups =
+                Backups { last_backup_age_seconds: Some(hours * 3600), ..Backups::default() };
+            backups.age_note().unwrap().remedy.is_some()
+        };
+        assert_eq!([0, 30, 31, 960].map(has_remedy), [false, false, true, true]);
+        assert_eq!(Backups::default().age_note(), None);
     }
 
     #[test]

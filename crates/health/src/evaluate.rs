@@ -10,7 +10,7 @@ use std::{
 
 use client::{RegionInfo, StoreInfo, StoreState, StoreStats};
 use serde::{Deserialize, Serialize};
-use types::{Peer, PeerRole, StoreId};
+use types::{Peer, PeerRole, StoreId, barrier::BarrierName};
 
 use crate::{
     ClusterSnapshot, Finding, RegionSummary, ReportedProblem,
@@ -200,6 +200,7 @@ impl Health {
             findings.push(warning.to_finding());
         }
         notes.extend(gc_notes(snapshot));
+        notes.extend(snapshot.backups.age_note());
         for finding in snapshot.backups.findings() {
             let findings = if finding.remedy.is_some() { &mut problems } else { &mut notes };
             findings.push(finding);
@@ -347,8 +348,12 @@ fn removal_problem(store: StoreId, reason: &str) -> Finding {
 fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
     let advice = snapshot.gc_advice().map(|gc| Finding::joined(&gc.finding, ": ", gc.remedy));
     advice.into_iter().chain(match &snapshot.gc {
-        // A continuous backup has its own finding.
-        Ok(gc) if gc.barriers.iter().all(|held| snapshot.backups.has_barrier(&held.name)) => None,
+        // The next backup needs the barrier of the last one, and backups have their own findings.
+        Ok(gc)
+            if gc.barriers.iter().all(|it| BarrierName::parse(it.name.as_bytes()).is_backup()) =>
+        {
+            None
+        }
         Ok(_) => Some(Finding::joined(
             "a GC barrier retains old MVCC versions until it expires",
             "; ",

@@ -3,7 +3,14 @@
 use std::collections::BTreeMap;
 
 use client::ClusterState;
-use types::{ApiMode, KeyMode, key};
+use serde::Serialize;
+use types::{
+    ApiMode, KeyMode, hex,
+    key::{
+        self,
+        structure::{KEYSPACE_PREFIX_BYTES, TableKey, keyspace_of, split_int},
+    },
+};
 
 use crate::format::escape;
 
@@ -16,13 +23,28 @@ const FULL_GROUP_MARKER: u8 = 0xff;
 const GROUP_BYTES: usize = 9;
 
 /// Formats the keys of one cluster. In API mode v2, a key starts with its keyspace and key mode, as
-/// in `[DEFAULT txn] user/1`. A long key is cut and ends with an ellipsis.
+/// in `[DEFAULT txn] user/1`. A long key is cut and ends with an ellipsis. A key of TiDB reads
+/// like `[table 114 row] 5`.
 #[derive(Clone, Debug)]
 pub struct KeyFormat {
     /// The cluster's API mode and key mode.
     pub state: ClusterState,
     /// The name of each keyspace, by ID.
     pub keyspaces: BTreeMap<u32, String>,
+}
+
+/// A key in JSON output. Fields may be added, but not renamed or removed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct KeyName {
+    /// The key as tables show it.
+    pub label: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// Replaces `key` if that is not valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keyspace: Option<String>,
 }
 
 impl KeyFormat {
@@ -41,16 +63,83 @@ impl KeyFormat {
 
     /// Formats a key as it appears in requests and locks.
     pub fn request_key(&self, key: &[u8]) -> String {
-        let (mode, id, user_key) = match (self.state.api_mode, key) {
-            (ApiMode::V2, [b'r', a, b, c, rest @ ..]) => ("raw", [0, *a, *b, *c], rest),
-            (ApiMode::V2, [b'x', a, b, c, rest @ ..]) => ("txn", [0, *a, *b, *c], rest),
-            _ => return shorten(key),
-        };
+        let (keyspace, user_key) = self.split_keyspace(key);
+        let text = describe(user_key);
+        let Some(keyspace) = keyspace else { return text };
 
-        let id = u32::from_be_bytes(id);
-        let keyspace = self.keyspaces.get(&id).cloned().unwrap_or(format!("keyspace {id}"));
+        let mode = if key[0] == b'r' { "raw" } else { "txn" };
         let separator = if user_key.is_empty() { "" } else { " " };
-        format!("[{keyspace} {mode}]{separator}{}", shorten(user_key))
+        format!("[{keyspace} {mode}]{separator}{text}")
+    }
+
+    /// Names a request key for both people and scripts.
+    pub fn name(&self, request_key: &[u8]) -> KeyName {
+        let (keyspace, user_key) = self.split_keyspace(request_key);
+        let key = str::from_utf8(user_key).ok().map(str::to_owned);
+        let key_hex = key.is_none().then(|| format!("0x{}", hex::lower(user_key)));
+        KeyName { label: self.request_key(request_key), key, key_hex, keyspace }
+    }
+
+    fn split_keyspace<'a>(&self, key: &'a [u8]) -> (Option<String>, &'a [u8]) {
+        let Some(id) = keyspace_of(key).filter(|_| self.state.api_mode == ApiMode::V2) else {
+            return (None, key);
+        };
+        let name = self.keyspaces.get(&id).cloned().unwrap_or(format!("keyspace {id}"));
+        (Some(name), &key[KEYSPACE_PREFIX_BYTES..])
+    }
+}
+
+fn describe(key: &[u8]) -> String {
+    // TiDB splits regions at the bare prefixes of its tables.
+    if key.starts_with(b"t\x80")
+        && let Some((table, [])) = split_int(&key[1..])
+    {
+        return format!("[table {table}]");
+    }
+    TableKey::parse(key).map_or_else(|| shorten(key), describe_table_key)
+}
+
+fn describe_table_key(TableKey { table, index, mut rest, .. }: TableKey<'_>) -> String {
+    let mut text = match index {
+        Some(index) => format!("[table {table} index {index}]"),
+        None => format!("[table {table} row]"),
+    };
+    if let (None, Some((handle, []))) = (index, split_int(rest)) {
+        return format!("{text} {handle}");
+    }
+
+    let mut separator = " ";
+    while !rest.is_empty() {
+        if text.len() > SHOWN_BYTES_MAX {
+            return text + "…";
+        }
+        let value;
+        (value, rest) = split_column(rest).unwrap_or_else(|| (shorten(rest), &[]));
+        text = text + separator + &value;
+        separator = ", ";
+    }
+    text
+}
+
+/// Formats the first column of a TiDB key, if its type is one that needs no schema.
+fn split_column(columns: &[u8]) -> Option<(String, &[u8])> {
+    const NULL: u8 = 0;
+    const BYTES: u8 = 1;
+    const INT: u8 = 3;
+    const UINT: u8 = 4;
+
+    let (flag, data) = columns.split_first()?;
+    match *flag {
+        NULL => Some(("NULL".to_owned(), data)),
+        BYTES => {
+            key::decode(data).map(|(text, len)| (format!("'{}'", shorten(&text)), &data[len..]))
+        }
+        INT => split_int(data).map(|(number, rest)| (number.to_string(), rest)),
+        UINT => {
+            let (number, rest) = data.split_first_chunk()?;
+            Some((u64::from_be_bytes(*number).to_string(), rest))
+        }
+        _ => None,
     }
 }
 
@@ -103,6 +192,21 @@ mod tests {
         assert_eq!(shown(b"x\0\0\x07"), "[shop txn]");
         assert_eq!(shown(b"x\0\x01\0a"), "[keyspace 256 txn] a");
         assert_eq!(shown(b"t\x80"), r"t\x80");
+    }
+
+    #[test]
+    fn tidb_keys_name_their_table_and_row_or_index() {
+        let int = |number: i64| (number ^ i64::MIN).to_be_bytes();
+        let shown = |parts: &[&[u8]]| {
+            format(ApiMode::V2, None).request_key(&[b"t", &int(114)[..], &parts.concat()].concat())
+        };
+        assert_eq!(shown(&[]), "[table 114]");
+        assert_eq!(shown(&[b"_r"]), "[table 114 row]");
+        assert_eq!(shown(&[b"_r", &int(-5)]), "[table 114 row] -5");
+        assert_eq!(
+            shown(&[b"_i", &int(2), &[1], &key::encode(b"a\x1b"), &[0, 3], &int(7), &[6, 255]]),
+            r"[table 114 index 2] 'a\x1b', NULL, 7, \x06\xff"
+        );
     }
 
     #[test]

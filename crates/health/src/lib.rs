@@ -8,6 +8,8 @@
 //! and the expected number of live replicas. The expected number is the configured replica count,
 //! capped at the number of stores. Every store must also have reported recently that its replicas
 //! and probes make progress.
+//!
+//! The module [`workload`] examines the applications instead of the machines.
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -28,6 +30,7 @@ mod quorum;
 pub mod redact;
 mod snapshot;
 mod summary;
+pub mod workload;
 mod zones;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
@@ -39,7 +42,7 @@ pub use evaluate::{
 };
 pub use faults::{Faults, HARMLESS_FAULTS, StoreFaults};
 pub use finding::Finding;
-pub use keys::KeyFormat;
+pub use keys::{KeyFormat, KeyName};
 pub use placement::Placement;
 pub use problems::ReportedProblem;
 pub use snapshot::{

@@ -15,6 +15,7 @@ use crate::{
 const CHECK_REPLICAS: &str = "check the disks of the regions' stores, and the network between them";
 const CHECK_STORE: &str = "check the store's log, disk and CPU load";
 const CHECK_SCHEDULER: &str = "check the scheduler leader's log, and the store's network";
+const LIST_LOCKS: &str = "run `tinykv locks` to see the holders and their clients";
 const WAIT: &str = "wait a few seconds, and start the stores that are down";
 
 /// A [`Problem`] in the scheduler's HTTP API. Fields may be added, but not renamed or removed.
@@ -88,10 +89,12 @@ impl ReportedProblem {
             ),
             ProblemKind::NoReport => ("no recent health report", CHECK_SCHEDULER),
             ProblemKind::UnreportedRegions => ("no leader has reported to the scheduler", WAIT),
-            ProblemKind::OldLocks => (
-                "locks have held back the resolved timestamp for over a minute",
-                "find their transactions on the dashboard",
-            ),
+            ProblemKind::OldLocks if self.region_count == 0 => {
+                ("a transaction that began over a minute ago holds locks", LIST_LOCKS)
+            }
+            ProblemKind::OldLocks => {
+                ("locks have held back the resolved timestamp for over a minute", LIST_LOCKS)
+            }
             ProblemKind::NoProber => ("its release has no health probes", "upgrade the store"),
             _ => (self.kind.as_str(), CHECK_STORE),
         };
@@ -105,6 +108,11 @@ impl ReportedProblem {
         }
         if !self.clients.is_empty() {
             message += &format!("; heaviest clients: {}", self.clients.join(", "));
+        }
+
+        // `status` prints no separate remedy for a note.
+        if self.kind() == ProblemKind::OldLocks {
+            return Finding::joined(&message, "; ", remedy);
         }
         Finding::new(message, remedy)
     }

@@ -32,6 +32,7 @@ mod batch;
 mod call;
 mod codec;
 mod count;
+mod load;
 mod request_quota;
 mod response_quota;
 mod response_stream;

@@ -173,3 +173,11 @@ pub(crate) struct Reading {
     pub(crate) traffic: Traffic,
     pub(crate) samples: Vec<Sample>,
 }
+
+/// Returns a pseudo-random function of `number` (the SplitMix64 finalizer).
+#[inline]
+pub fn scramble(number: u64) -> u64 {
+    let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}

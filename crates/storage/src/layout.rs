@@ -10,7 +10,11 @@
 
 use std::borrow::Cow;
 
-use types::{ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, key, limits};
+use types::{
+    ApiMode, ApiVersion, Bytes, KeyMode, KeyRange,
+    key::{self, structure::KEYSPACE_PREFIX_BYTES},
+    limits,
+};
 
 use crate::{Error, Result};
 
@@ -20,8 +24,6 @@ pub(crate) const RAW_PREFIX: u8 = b'r';
 const RAW_END: &[u8] = b"s";
 /// The first byte of a transactional key in v2, except for legacy TiDB keys.
 const TXN_PREFIX: u8 = b'x';
-/// The length of a v2 key prefix, which consists of a mode byte and a 3-byte keyspace ID.
-const KEYSPACE_PREFIX_BYTES: usize = 4;
 
 /// The key encoding rules of an API mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -43,6 +43,7 @@ mod regions;
 mod safe_point;
 mod seen;
 mod shell;
+pub mod space;
 mod statistics;
 mod traffic;
 mod txn_only;

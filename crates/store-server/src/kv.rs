@@ -12,6 +12,7 @@ mod details;
 pub(crate) mod errors;
 pub(crate) mod feedback;
 pub(crate) mod latency;
+pub(crate) mod profile;
 mod ranges;
 pub(crate) mod reads;
 mod slow_log;
@@ -207,6 +208,10 @@ impl KvService {
 
     pub(crate) fn latency(&self) -> &RpcLatency {
         &self.latency
+    }
+
+    pub(crate) fn profile(&self) -> &profile::Profile {
+        self.latency.profile()
     }
 
     pub(crate) fn reads(&self) -> &Reads {

@@ -512,6 +512,7 @@ impl Context<'_> {
                 kv.clone(),
                 self.live.clone(),
                 self.process.clone(),
+                Arc::clone(&self.health.has_old_locks),
             )));
             ports.gate.open(services::grpc(self, kv, level, transport_service, status.clone()));
         }

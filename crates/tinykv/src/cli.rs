@@ -44,6 +44,7 @@ mod term;
 mod txn_data;
 mod verify;
 mod watch;
+mod workload;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -170,6 +171,12 @@ enum Command {
     Shell(shell::ShellArgs),
     /// Show the health of the cluster.
     Status(status::StatusArgs),
+    /// Show the busiest and most contended keys, the heaviest clients, and slow requests.
+    Top(workload::TopArgs),
+    /// List the transactions that hold or wait for locks, or end one.
+    Locks(workload::LocksArgs),
+    /// Show the space of each key prefix, divided into live data and old versions.
+    Du(workload::DuArgs),
     /// Check whether one node is ready or live.
     Probe(probe::ProbeArgs),
     /// Check whether a store, a scheduler or a machine can stop without an outage.
@@ -250,6 +257,9 @@ pub fn main() -> ExitCode {
         Command::Copy(args) => copy::run(global, &args),
         Command::Shell(args) => shell::run(global, args),
         Command::Status(args) => status::run(global, args),
+        Command::Top(args) => workload::top(global, &args),
+        Command::Locks(args) => workload::locks(global, &args),
+        Command::Du(args) => workload::du(global, args),
         Command::Probe(args) => probe::run(global, &args),
         Command::OkToStop(args) => ok_to_stop::run(global, &args),
         Command::Stores(args) => stores::run(global, args),

@@ -89,7 +89,7 @@ pub enum ProblemKind {
     NoReport,
     /// Regions have sent no heartbeat to the current scheduler leader.
     UnreportedRegions,
-    /// Locks hold back the resolved timestamps of regions.
+    /// An old transaction holds locks. It holds back the resolved timestamps of the listed regions.
     OldLocks,
     /// The store runs a release without a prober.
     NoProber,

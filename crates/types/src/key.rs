@@ -9,6 +9,7 @@
 //! format. In clusters that hold these keys, region bounds always consist of complete groups.
 
 mod range_set;
+pub mod structure;
 
 pub use range_set::RangeSet;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Cluster, Frame, Params, param, render};
 use crate::{
-    model::{Problem, Region, Regions},
+    model::{Problem, Region, Regions, Tables},
     region_map::{self, Column},
     text::{Integer, Prose, shorten},
 };
@@ -38,6 +38,9 @@ struct Page<'a> {
     /// The number of regions that pass the search and the filters.
     matches: usize,
     rows: Vec<&'a Region>,
+    /// The prefix whose space is measured, and the result so far.
+    prefix: &'a str,
+    space: Tables,
 }
 
 /// The query parameters of the page.
@@ -84,7 +87,13 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
     query.page = query.page.clamp(1, page_count(matches));
     let rows = rows.into_iter().skip((query.page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
     let rows = rows.collect();
-    render(&Page { frame, all: &all, query, search_problem, columns, matches, rows })
+
+    let prefix = param(&params, "prefix");
+    let space = match param(&params, "measure") {
+        "" => Tables::default(),
+        _ => source.space(prefix, query.keyspace).await.unwrap_or_else(Tables::from),
+    };
+    render(&Page { frame, all: &all, query, search_problem, columns, matches, rows, prefix, space })
 }
 
 /// Returns the positions of the regions that contain one of `keys`, or whose ID is `search`.

@@ -22,6 +22,7 @@ use crate::{
     traffic::{
         LoadLimits, LoadSplit, Query, Reading, Sample, Served, Traffic, TrafficReport,
         load_split::{LoadSplitter, SAMPLES_PER_S},
+        scramble,
         tracker::Tracker,
     },
 };
@@ -261,13 +262,6 @@ impl Monitor {
     pub(super) fn forget(&mut self, region_id: RegionId) {
         self.tracker.forget(region_id);
     }
-}
-
-/// Returns a pseudo-random function of `number` (the SplitMix64 finalizer).
-fn scramble(number: u64) -> u64 {
-    let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

@@ -209,6 +209,7 @@ requests! {
     };
     kvrpcpb::MvccGetByKeyRequest: |r, scope| scope.contains(&r.key);
     internal::RawExportRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    internal::MeasureSpaceRequest: |r, scope| scope.contains(&r.prefix);
     internal::WrittenRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     internal::ChangesRequest: |r, scope| {
         let mut checked = r.check.iter().flat_map(|check| &check.ranges);

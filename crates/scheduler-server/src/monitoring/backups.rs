@@ -32,5 +32,12 @@ pub fn progress(scheduler: &Scheduler, now_ms: u64) -> Backups {
         lag_seconds: checkpoint_ts.map(age_seconds),
         target_ts: Some(state.target_ts.0),
     });
-    Backups { continuous_backups: backups.into_values().collect(), standby }
+
+    let last_backup_age_seconds =
+        scheduler.last_backup_ms().map(|ms| now_ms.saturating_sub(ms) / 1000);
+    Backups {
+        last_backup_age_seconds,
+        continuous_backups: backups.into_values().collect(),
+        standby,
+    }
 }

@@ -364,12 +364,8 @@ impl Storage {
     /// Returns up to `limit` wait-for edges, longest wait first. A request that waits for a shared
     /// lock has one edge per holder. Unlike the deadlock detector, the list includes transactions
     /// that hold no lock yet.
-    pub fn lock_wait_edges(&self, limit: usize) -> Vec<WaitFor> {
-        self.timed_lock_waits(|_| true, limit).into_iter().map(|(edge, _)| edge).collect()
-    }
-
-    /// Like [`lock_wait_edges`](Storage::lock_wait_edges), but lists only the user keys that match
-    /// `filter`, and also returns the duration of each wait.
+    ///
+    /// Lists only the user keys that match `filter`, each with the duration of its wait.
     pub fn timed_lock_waits(
         &self,
         filter: impl Fn(&[u8]) -> bool,

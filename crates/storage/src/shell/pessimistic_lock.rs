@@ -66,6 +66,9 @@ pub trait LockWaitEnv: Send + Sync {
         Bytes::new()
     }
 
+    /// Reports that the request starts to wait for `locked`.
+    fn on_wait(&self, _locked: &LockInfo) {}
+
     /// Adds the `edges` of one waiting request to the wait-for graph until the future is dropped.
     /// Completes with a deadlock error if one of them closes a cycle. Never completes otherwise.
     fn deadlock(&self, edges: Vec<WaitFor>) -> WaitFuture<'_, KeyError>;
@@ -191,6 +194,8 @@ impl Storage {
         env: &dyn LockWaitEnv,
     ) -> WaitOutcome {
         let locked = wait.first_lock().clone();
+        env.on_wait(&locked);
+
         // A transaction that holds no other locks cannot be part of a deadlock.
         let mut deadlock = (!command.is_first_lock).then(|| env.deadlock(wait.edges()));
         let mut woken = pin!(wait.notified());

@@ -28,7 +28,7 @@ impl Commits for Transactions {
 impl Storage {
     /// Returns the key mode if this store holds only raw data or only transactional data. Returns
     /// `None` if the store holds both kinds of data, or if the mode is not pinned yet.
-    fn exclusive_key_mode(&self) -> Option<KeyMode> {
+    pub fn exclusive_key_mode(&self) -> Option<KeyMode> {
         match self.ident().api {
             ApiMode::V1 => self.key_mode(),
             ApiMode::V1Ttl => Some(KeyMode::Raw),

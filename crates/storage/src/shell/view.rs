@@ -8,7 +8,7 @@ use types::{Bytes, Cf, KeyRange, Region, RequestContext};
 use super::storage::Inner;
 use crate::{
     Checksum, Error, KvPair, PageLimits, RawBatchScan, RawPage, RawScan, Result, read::Reader,
-    regions::Access,
+    regions::Access, space,
 };
 
 /// The maximum number of keys to prefetch. With more keys, the prefetched rows would evict each
@@ -153,6 +153,16 @@ impl View {
     /// Like [`local_first`](View::local_first), but returns the last pairs in descending order.
     pub fn local_last(&self, range: &KeyRange, limits: PageLimits) -> Result<(Vec<KvPair>, bool)> {
         self.read(|reader| reader.local_page(range, true, limits))
+    }
+
+    /// Measures one page of the records in the stored range `region`, without checking the region.
+    pub fn measure_space(
+        &self,
+        query: &space::Query,
+        region: &KeyRange,
+        is_due: &dyn Fn() -> bool,
+    ) -> Result<space::Page> {
+        self.read(|reader| query.scan(reader.snapshot, region, reader.now_ms, is_due))
     }
 
     /// Checks the bounds of a range of user keys, without reading it.

@@ -143,6 +143,11 @@ impl Client {
         }
         Client { addr, keyspace, group }
     }
+
+    /// Returns the keyspace of the requests.
+    pub fn keyspace(&self) -> Option<u32> {
+        self.keyspace
+    }
 }
 
 impl fmt::Display for Client {

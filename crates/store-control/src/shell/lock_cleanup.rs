@@ -27,6 +27,9 @@ const SUSPECTS_MAX: usize = 50_000;
 const RECHECK_MIN: Duration = Duration::from_secs(1);
 const RECHECK_MAX: Duration = Duration::from_secs(60);
 
+/// The age from which `tinykv status` mentions a transaction that holds locks.
+const OLD_MS: u64 = 60_000;
+
 /// The locks of one page that share an outcome.
 #[derive(Debug)]
 pub struct Batch {
@@ -83,17 +86,27 @@ pub struct Suspect {
     ttl: u64,
 }
 
+impl Batch {
+    /// Returns whether the transaction began over a minute ago.
+    pub fn is_old(&self, round: Round) -> bool {
+        self.is_from_tso(round) && is_expired(self.lock.start_ts, OLD_MS, round)
+    }
+
+    /// Tests and the course's clients count timestamps from 1, so their ages and TTLs mean nothing.
+    fn is_from_tso(&self, round: Round) -> bool {
+        self.lock.start_ts.0 > round.ts.0 / 2
+    }
+}
+
 impl Suspects {
     /// Returns the batches to check now. The driver passes each suspect to [`Suspects::update`]
     /// afterwards.
     pub fn due(&mut self, page: Vec<Batch>, round: Round) -> Vec<(Batch, Suspect)> {
         let mut due = Vec::new();
         for batch in page {
-            // Tests and the course's clients count timestamps from 1, so their TTLs mean nothing.
             let Lock { start_ts, ttl, .. } = batch.lock;
-            let is_from_tso = start_ts.0 > round.ts.0 / 2;
             let is_full = self.current.len() >= SUSPECTS_MAX;
-            if !is_from_tso || !is_expired(start_ts, ttl, round) || is_full {
+            if !batch.is_from_tso(round) || !is_expired(start_ts, ttl, round) || is_full {
                 continue;
             }
 

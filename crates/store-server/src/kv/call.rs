@@ -1,5 +1,5 @@
 //! The steps that every key-value RPC takes around its handler: admission, the write fence of a
-//! standby, and timing. This module also describes each type of request for admission.
+//! standby, profiling and timing. This module also describes each type of request for admission.
 
 use std::{
     any::Any,
@@ -15,12 +15,13 @@ use runtime::wait;
 use storage::Error;
 use store_control::admission::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 use tonic::metadata::MetadataMap;
-use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp};
+use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp, key::structure};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     KvService,
     admission::{Ticket, WORK},
+    profile::Sample,
     standby::{self, FenceGuard},
     txn::status::is_expired,
 };
@@ -35,9 +36,12 @@ const FAIL_FAST: &str = "fail_fast";
 /// What the store keeps of a request after its handler has taken it.
 #[derive(Debug)]
 pub(crate) struct Call {
-    method: KvMethod,
-    /// The first key of a prewrite, with its route.
-    key: Option<(Bytes, RequestContext)>,
+    pub(super) method: KvMethod,
+    /// The request's first key.
+    pub(super) key: Option<Bytes>,
+    /// The route of a prewrite.
+    route: Option<RequestContext>,
+    pub(super) sample: Option<Sample>,
     needs_leader: bool,
     standby_token: Option<u64>,
     /// Whether the request has had a long wait for its connection's thread.
@@ -48,7 +52,7 @@ pub(crate) struct Call {
 
 impl Call {
     /// Describes a request that arrived on the current connection at `arrival`.
-    pub(crate) fn new(method: KvMethod, request: &dyn KvRequest, arrival: Duration) -> Call {
+    pub(super) fn new(method: KvMethod, request: &dyn KvRequest, arrival: Duration) -> Call {
         let Summary { context, lane, kind, start_ts, key, bytes } = request.summary();
         let group = context.and_then(|context| context.resource_control_context.as_ref());
         let group_name = group.map_or("", |group| &group.resource_group_name);
@@ -66,12 +70,14 @@ impl Call {
 
         let prewrite = (request as &dyn Any).downcast_ref::<PrewriteRequest>();
         work.is_secondary = prewrite.is_some_and(is_secondary);
-        let key = prewrite.and(key).map(|key| (key.clone(), convert::context(context)));
+        let route = prewrite.map(|_| convert::context(context));
         let is_replica_read = context.is_some_and(|it| it.replica_read || it.stale_read);
         let standby_token = context.and_then(standby::token_of);
         Call {
             method,
-            key,
+            key: key.cloned(),
+            route,
+            sample: None,
             needs_leader: !is_replica_read,
             standby_token,
             is_backlogged: false,
@@ -98,6 +104,42 @@ pub(crate) fn asks_to_fail_fast(headers: &MetadataMap) -> bool {
 }
 
 impl KvService {
+    /// Describes a request that arrived on the current connection, and adds it to the profile.
+    pub(crate) fn call(
+        &self,
+        method: KvMethod,
+        request: &dyn KvRequest,
+        arrival: Duration,
+    ) -> Call {
+        let mut call = Call::new(method, request, arrival);
+        call.sample = self.sample(method, request, arrival);
+
+        let owners = &self.profile().owners;
+        match method {
+            KvMethod::KvPrewrite | KvMethod::KvFlush | KvMethod::KvPessimisticLock => {
+                owners.on_lock(&call.work);
+            }
+            KvMethod::KvTxnHeartBeat => owners.on_heartbeat(&call.work),
+            _ => {}
+        }
+        call
+    }
+
+    /// Counts a request in the profile. A request that is served without a [`Call`] needs only this.
+    #[inline]
+    pub(crate) fn sample(
+        &self,
+        method: KvMethod,
+        request: &dyn KvRequest,
+        arrival: Duration,
+    ) -> Option<Sample> {
+        let sample = self.profile().sample(arrival)?;
+        let Call { work, lane, .. } = Call::new(method, request, arrival);
+        let bytes = request.summary().bytes;
+        self.profile().on_request(sample, &work, lane, &accessed_keys(request), bytes);
+        Some(sample)
+    }
+
     /// Runs the `handler` of a call. A rejected call never polls it, and so has no effect.
     pub(crate) async fn serve<A: Outcome + Any>(
         &self,
@@ -133,7 +175,7 @@ impl KvService {
             }
             response
         });
-        self.latency().timed(call.method, call.work.region, response).await
+        self.latency().timed(call, response).await
     }
 
     /// Admits a write. A read queues later, and only if it needs the read pool or the disk.
@@ -170,7 +212,7 @@ impl KvService {
 
     /// Returns false if an earlier attempt of a prewrite may have committed its transaction.
     async fn may_fail(&self, call: &Call) -> Result<bool, Error> {
-        let Some((key, context)) = &call.key else { return Ok(true) };
+        let (Some(key), Some(context)) = (&call.key, &call.route) else { return Ok(true) };
         Ok(!Box::pin(self.storage().may_have_written(context, key, call.work.start_ts)).await?)
     }
 
@@ -181,6 +223,30 @@ impl KvService {
             view.leader.filter(|_| !view.is_leader())
         })??;
         call.needs_leader.then_some(leader.id)
+    }
+}
+
+/// Returns the keys that a request reads or writes. A range counts as its start key. Of a
+/// transaction's steps to write a key, only the prewrite counts.
+fn accessed_keys(request: &dyn KvRequest) -> Vec<&Bytes> {
+    let any: &dyn Any = request;
+    if let Some(PrewriteRequest { mutations, .. }) = any.downcast_ref() {
+        mutations.iter().map(|mutation| &mutation.key).collect()
+    } else if let Some(FlushRequest { mutations, .. }) = any.downcast_ref() {
+        mutations.iter().map(|mutation| &mutation.key).collect()
+    } else if let Some(BatchGetRequest { keys, .. }) = any.downcast_ref() {
+        keys.iter().collect()
+    } else if let Some(RawBatchGetRequest { keys, .. }) = any.downcast_ref() {
+        keys.iter().collect()
+    } else if let Some(RawBatchDeleteRequest { keys, .. }) = any.downcast_ref() {
+        keys.iter().collect()
+    } else if let Some(RawBatchPutRequest { pairs, .. }) = any.downcast_ref() {
+        pairs.iter().map(|pair| &pair.key).collect()
+    } else if let Some(coprocessor::Request { ranges, .. }) = any.downcast_ref() {
+        ranges.iter().map(|range| &range.start).collect()
+    } else {
+        let Summary { lane, start_ts, key, .. } = request.summary();
+        Vec::from_iter(key.filter(|_| lane != Lane::Write || start_ts == 0))
     }
 }
 
@@ -245,8 +311,7 @@ fn write_bytes(request: &(impl prost::Message + Any)) -> usize {
 
 /// Reads the keyspace from a key's prefix, because only some clients name it in the context.
 fn keyspace_of(context: &Context, key: &[u8]) -> Option<u32> {
-    let &[b'r' | b'x', high, middle, low, ..] = key else { return None };
-    (context.api_version() == ApiVersion::V2).then(|| u32::from_be_bytes([0, high, middle, low]))
+    structure::keyspace_of(key).filter(|_| context.api_version() == ApiVersion::V2)
 }
 
 /// Parses the value of a `grpc-timeout` header.

@@ -1,10 +1,11 @@
 //! Per-method request latency histograms, and counts of failed requests. Updates are lock-free, and
 //! the values are read at scrape time.
 //!
-//! The same measurement feeds the slow-request log. It costs two more clock readings per wait, and
-//! none for a request that completes in its first poll.
+//! The same measurement feeds the slow-request log and the profile. It costs two more clock readings
+//! per wait, and none for a request that completes in its first poll.
 
 use std::{
+    any::Any,
     fmt,
     pin::Pin,
     sync::{
@@ -16,6 +17,7 @@ use std::{
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
+use proto::{internal::SlowRequest, kvrpcpb::RawCasResponse};
 use rpc::{
     methods::KvMethod,
     monitoring::metrics::{self, Scale},
@@ -26,12 +28,19 @@ use runtime::{
 };
 use types::{Histogram, StoreId};
 
-use super::slow_log::{SlowLog, Trace, micros};
+use super::{
+    call::Call,
+    profile::Profile,
+    slow_log::{SlowLog, Trace, micros},
+};
 use crate::service::outcome::Outcome;
 
 /// The number of histogram buckets. The bucket bounds are powers of two in microseconds, up to
 /// about a minute.
 const BUCKETS: usize = 27;
+
+/// The outcome of a request that has failed with anything but a region error.
+const ERROR: &str = "error";
 
 type LatencyHistogram = Histogram<BUCKETS>;
 
@@ -66,6 +75,7 @@ pub(crate) struct RpcLatency {
     methods: Arc<[Counts]>,
     errors: Arc<ErrorCounts>,
     slow_log: Arc<SlowLog>,
+    profile: Arc<Profile>,
 }
 
 /// A request whose time is being measured.
@@ -77,6 +87,7 @@ pub(crate) struct Timed<'a, F> {
 /// The part of [`Timed`] that does not depend on the request's type, and is compiled only once.
 struct Timer<'a> {
     latency: &'a RpcLatency,
+    call: &'a Call,
     trace: Trace,
     /// The cause and the start of the current wait.
     waiting: Option<(Wait, Duration)>,
@@ -86,7 +97,11 @@ impl RpcLatency {
     pub(crate) fn new(clock: Arc<dyn Clock>, store: StoreId) -> RpcLatency {
         let methods = KvMethod::ALL.iter().map(|_| Counts::default()).collect();
         let slow_log = Arc::new(SlowLog::new(store, Arc::clone(&clock)));
-        RpcLatency { clock, methods, errors: Arc::default(), slow_log }
+        RpcLatency { clock, methods, errors: Arc::default(), slow_log, profile: Arc::default() }
+    }
+
+    pub(super) fn profile(&self) -> &Profile {
+        &self.profile
     }
 
     /// Sets the time from which a request is logged as slow. Zero turns the log off.
@@ -99,18 +114,18 @@ impl RpcLatency {
         self.slow_log.recent()
     }
 
+    /// Like [`RpcLatency::slow_requests`], with keys and clients.
+    pub(crate) fn slow_requests_with_keys(&self) -> Vec<SlowRequest> {
+        self.slow_log.recent_with_keys()
+    }
+
     /// Awaits `request`, records its latency, counts its error, and logs the request if it is slow.
     ///
     /// The caller pins the future. If the future were passed by value, the caller's async state
     /// machine would contain two copies of it.
-    pub(crate) fn timed<'a, F>(
-        &'a self,
-        method: KvMethod,
-        region: u64,
-        request: Pin<&'a mut F>,
-    ) -> Timed<'a, F> {
-        let trace = Trace::new(method, region, self.now());
-        Timed { request, timer: Timer { latency: self, trace, waiting: None } }
+    pub(crate) fn timed<'a, F>(&'a self, call: &'a Call, request: Pin<&'a mut F>) -> Timed<'a, F> {
+        let trace = Trace::new(call.method, call.work.region, self.now());
+        Timed { request, timer: Timer { latency: self, call, trace, waiting: None } }
     }
 
     /// Counts `response` if it reports a failure.
@@ -187,15 +202,33 @@ impl RpcLatency {
         let total_us = self.micros_since(start);
         self.count_latency(method, total_us, requests);
         if self.slow_log.is_slow(total_us) {
-            self.slow_log.add(Trace::new(method, 0, start), total_us, "batch", requests);
+            self.slow_log.add(Trace::new(method, 0, start), None, total_us, "batch", requests);
         }
     }
 
-    fn complete(&self, trace: &Trace, outcome: &'static str) {
+    fn complete(&self, call: &Call, trace: &Trace, response: &dyn Any, outcome: &'static str) {
         let total_us = self.micros_since(trace.start);
         self.count_latency(trace.method, total_us, 1);
         if self.slow_log.is_slow(total_us) {
-            self.slow_log.add(*trace, total_us, outcome, 1);
+            self.slow_log.add(*trace, Some(call), total_us, outcome, 1);
+        }
+
+        if let Some(sample) = call.sample {
+            self.profile.on_served(
+                self.now(),
+                sample,
+                call.work.client,
+                trace.process_us(total_us),
+            );
+        }
+        if outcome == ERROR {
+            self.profile.on_error(self.now(), &call.work, response);
+        } else if call.method == KvMethod::RawCompareAndSwap
+            && let Some(RawCasResponse { succeed: false, region_error: None, .. }) =
+                response.downcast_ref()
+            && let Some(key) = &call.key
+        {
+            self.profile.on_conflict(self.now(), &call.work, key);
         }
     }
 
@@ -243,7 +276,7 @@ impl Timer<'_> {
     }
 }
 
-impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
+impl<F: Future<Output: Outcome + Any>> Future for Timed<'_, F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
@@ -256,7 +289,7 @@ impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
 
         if let Poll::Ready(response) = &poll {
             timer.latency.count_errors(response);
-            timer.latency.complete(&timer.trace, outcome_name(response));
+            timer.latency.complete(timer.call, &timer.trace, response, outcome_name(response));
         }
         poll
     }
@@ -270,7 +303,7 @@ impl Drop for Timer<'_> {
 
         let total_us = self.latency.micros_since(self.trace.start);
         if self.latency.slow_log.is_slow(total_us) {
-            self.latency.slow_log.add(self.trace, total_us, "cancelled", 1);
+            self.latency.slow_log.add(self.trace, Some(self.call), total_us, "cancelled", 1);
         }
     }
 }
@@ -279,7 +312,7 @@ fn outcome_name(response: &impl Outcome) -> &'static str {
     if response.region_error().is_some() {
         "region_error"
     } else if response.has_other_error() {
-        "error"
+        ERROR
     } else {
         "ok"
     }
@@ -359,7 +392,7 @@ mod tests {
     use std::{future::poll_fn, pin::pin};
 
     use futures_util::FutureExt;
-    use proto::kvrpcpb::{KeyError, PrewriteResponse, RawGetResponse};
+    use proto::kvrpcpb::{Context, KeyError, PrewriteResponse, RawGetRequest, RawGetResponse};
     use runtime::sim::SimClock;
 
     use super::*;
@@ -372,6 +405,12 @@ mod tests {
         let latency = RpcLatency::new(clock.clone(), StoreId(1));
         latency.set_slow_threshold(SECOND);
         (clock, latency)
+    }
+
+    fn get_in_region_7() -> Call {
+        let context = Some(Context { region_id: 7, ..Context::default() });
+        let request = RawGetRequest { context, key: "secret".into(), ..RawGetRequest::default() };
+        Call::new(KvMethod::RawGet, &request, Duration::ZERO)
     }
 
     /// Returns a future that completes after it has been pending `times` times.
@@ -391,7 +430,8 @@ mod tests {
             wait::note_work(2 * SECOND, Duration::ZERO);
             RawGetResponse::default()
         });
-        let mut timed = latency.timed(KvMethod::RawGet, 7, request);
+        let call = get_in_region_7();
+        let mut timed = latency.timed(&call, request);
         while (&mut timed).now_or_never().is_none() {
             clock.advance(SECOND);
         }
@@ -403,13 +443,19 @@ mod tests {
         assert_eq!(times, [8500.0, 2500.0, 2000.0, 1000.0, 3000.0]);
         assert_eq!(records[0]["region"], 7);
         assert_eq!(records.len(), 1);
+
+        assert!(!records[0].to_string().contains("secret"));
+        let with_key = &latency.slow_requests_with_keys()[0];
+        assert_eq!(with_key.key(), b"secret");
+        assert_eq!(with_key.longest_phase, "read_pool");
     }
 
     #[test]
     fn cancelled_request_is_logged() {
         let (clock, latency) = with_slow_log();
         let request = pin!(Wait::Raft.on(std::future::pending::<RawGetResponse>()));
-        let mut timed = latency.timed(KvMethod::RawGet, 7, request);
+        let call = get_in_region_7();
+        let mut timed = latency.timed(&call, request);
         assert!((&mut timed).now_or_never().is_none());
         clock.advance(SECOND);
         drop(timed);

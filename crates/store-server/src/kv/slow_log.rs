@@ -1,6 +1,7 @@
 //! The slow-request log, which divides the time of a request into processing and waits.
 //!
-//! A record holds only IDs and durations, and never a key, a value or an error message.
+//! The log and debug bundles get only IDs and durations. A request's key and client stay in memory,
+//! for `tinykv top`.
 
 use std::{
     collections::VecDeque,
@@ -11,16 +12,34 @@ use std::{
     time::Duration,
 };
 
+use proto::internal::SlowRequest;
 use rpc::methods::KvMethod;
 use runtime::{Clock, LogLimiter, wait::Wait};
 use serde_json::{Value, json};
-use types::{StoreId, sync::Mutex};
+use store_control::admission::Client;
+use types::{Bytes, StoreId, sync::Mutex};
+
+use super::{call::Call, profile::truncate};
 
 /// The rate limit of each method. A stalled store logs at most a few kilobytes per second.
 const LIMITER: LogLimiter = LogLimiter::new(10, Duration::from_secs(10));
 
-/// The number of records that the store keeps for `tinykv debug bundle`. They take about 20 KB.
+/// The number of records that the store keeps. They take at most 100 KB.
 const RECENT_MAX: usize = 200;
+
+/// The name of each wait in a record.
+const PHASES: [(Wait, &str); Wait::COUNT] = [
+    (Wait::Admission, "admission"),
+    (Wait::Latch, "latch"),
+    (Wait::Lock, "lock"),
+    (Wait::Raft, "raft"),
+    (Wait::ReadIndex, "read_index"),
+    (Wait::ReadPool, "read_pool"),
+    (Wait::Disk, "disk"),
+    (Wait::Memory, "memory"),
+    (Wait::Scheduler, "scheduler"),
+    (Wait::Other, "other"),
+];
 
 /// Where the time of one request went.
 #[derive(Clone, Copy, Debug)]
@@ -33,8 +52,10 @@ pub(super) struct Trace {
     waits_us: [u32; Wait::COUNT],
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Record {
+    key: Option<Bytes>,
+    client: Option<Client>,
     at_ms: u64,
     trace: Trace,
     total_us: u64,
@@ -61,6 +82,11 @@ impl Trace {
     pub(super) fn add_wait(&mut self, wait: Wait, time: Duration) {
         let sum = &mut self.waits_us[wait as usize];
         *sum = sum.saturating_add(u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
+    }
+
+    /// Returns the part of a request's total time in which it did not wait.
+    pub(super) fn process_us(&self, total_us: u64) -> u64 {
+        total_us.saturating_sub(self.waits_us.into_iter().map(u64::from).sum())
     }
 
     /// Counts `time` of the past waits as processing, because another thread was working.
@@ -94,12 +120,21 @@ impl SlowLog {
 
     /// Counts slow `requests` that share one trace, and logs the trace if the rate limit allows.
     #[cold]
-    pub(super) fn add(&self, trace: Trace, total_us: u64, outcome: &'static str, requests: u64) {
+    pub(super) fn add(
+        &self,
+        trace: Trace,
+        call: Option<&Call>,
+        total_us: u64,
+        outcome: &'static str,
+        requests: u64,
+    ) {
         self.count.fetch_add(requests, Relaxed);
         let admitted = self.limiters.lock()[trace.method as usize].admit(self.clock.monotonic());
         let Some(suppressed) = admitted else { return };
 
-        let record = Record { at_ms: self.clock.wall_ms(), trace, total_us, outcome };
+        let key = call.and_then(|call| call.key.as_deref()).map(truncate);
+        let client = call.map(|call| call.work.client);
+        let record = Record { key, client, at_ms: self.clock.wall_ms(), trace, total_us, outcome };
         record.log(self.store, suppressed);
 
         let mut recent = self.recent.lock();
@@ -118,6 +153,19 @@ impl SlowLog {
     pub(super) fn recent(&self) -> Vec<Value> {
         let recent = self.recent.lock().clone();
         recent.iter().map(Record::json).collect()
+    }
+
+    pub(super) fn recent_with_keys(&self) -> Vec<SlowRequest> {
+        let now_ms = self.clock.wall_ms();
+        let convert = |record: &Record| SlowRequest {
+            age_ms: now_ms.saturating_sub(record.at_ms),
+            method: format!("{:?}", record.trace.method),
+            total_us: record.total_us,
+            longest_phase: record.longest_phase().to_owned(),
+            key: record.key.clone(),
+            client: record.client.map(|client| client.to_string()).unwrap_or_default(),
+        };
+        self.recent.lock().iter().map(convert).collect()
     }
 }
 
@@ -146,24 +194,24 @@ impl Record {
     }
 
     fn json(&self) -> Value {
-        json!({
+        let mut json = json!({
             "at_ms": self.at_ms,
             "method": format!("{:?}", self.trace.method),
             "region": self.region(),
             "outcome": self.outcome,
             "total_ms": millis(self.total_us),
             "process_ms": self.process_ms(),
-            "admission_ms": self.wait_ms(Wait::Admission),
-            "latch_ms": self.wait_ms(Wait::Latch),
-            "lock_ms": self.wait_ms(Wait::Lock),
-            "raft_ms": self.wait_ms(Wait::Raft),
-            "read_index_ms": self.wait_ms(Wait::ReadIndex),
-            "read_pool_ms": self.wait_ms(Wait::ReadPool),
-            "disk_ms": self.wait_ms(Wait::Disk),
-            "memory_ms": self.wait_ms(Wait::Memory),
-            "scheduler_ms": self.wait_ms(Wait::Scheduler),
-            "other_ms": self.wait_ms(Wait::Other),
-        })
+        });
+        for (wait, name) in PHASES {
+            json[format!("{name}_ms")] = self.wait_ms(wait).into();
+        }
+        json
+    }
+
+    fn longest_phase(&self) -> &'static str {
+        let waits = PHASES.map(|(wait, name)| (self.trace.waits_us[wait as usize].into(), name));
+        let process = (self.trace.process_us(self.total_us), "process");
+        waits.into_iter().fold(process, Ord::max).1
     }
 
     fn region(&self) -> Option<u64> {
@@ -171,8 +219,7 @@ impl Record {
     }
 
     fn process_ms(&self) -> f64 {
-        let waited_us: u64 = self.trace.waits_us.into_iter().map(u64::from).sum();
-        millis(self.total_us.saturating_sub(waited_us))
+        millis(self.trace.process_us(self.total_us))
     }
 
     fn wait_ms(&self, wait: Wait) -> Option<f64> {

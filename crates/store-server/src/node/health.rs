@@ -7,7 +7,13 @@ mod log;
 mod metrics;
 mod probes;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use engine::Engine;
 use raftstore::store::DiskSpace;
@@ -50,6 +56,8 @@ pub(super) struct Health {
     keys: Option<KeyState>,
     admission: Admission,
     files: Arc<FileGuard>,
+    /// Set by the lock cleanup. Unlike the resolved timestamp, it also sees pessimistic locks.
+    pub(super) has_old_locks: Arc<AtomicBool>,
 }
 
 impl Health {
@@ -68,6 +76,7 @@ impl Health {
             keys,
             admission,
             files: process.files.clone(),
+            has_old_locks: Arc::default(),
         }
     }
 
@@ -84,6 +93,12 @@ impl Health {
         }
         if self.files.lacks_files() {
             report.problems.get_or_insert_default().push(Problem::new(ProblemKind::MissingFiles));
+        }
+        if self.has_old_locks.load(Ordering::Relaxed) {
+            let problems = report.problems.get_or_insert_default();
+            if problems.iter().all(|problem| problem.kind != ProblemKind::OldLocks) {
+                problems.push(Problem::new(ProblemKind::OldLocks));
+            }
         }
         if let Some(clients) = self.admission.overload() {
             let mut problem = Problem::new(ProblemKind::Overloaded);

@@ -236,7 +236,7 @@ impl BatchCommands {
 
     /// Describes a command of the current message.
     fn call(&self, method: KvMethod, request: &dyn KvRequest) -> Call {
-        let mut call = Call::new(method, request, self.arrival);
+        let mut call = self.kv.call(method, request, self.arrival);
         call.is_backlogged =
             self.backlog.back().is_some_and(|last| last.arrival >= self.arrival + LONG_WAIT);
         if self.fails_fast {
@@ -319,6 +319,7 @@ impl BatchCommands {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
                     match view.as_ref().and_then(|view| self.kv.try_raw_get(view, &get)) {
                         Some(reply) => {
+                            self.kv.sample(KvMethod::RawGet, &get, now);
                             self.kv.latency().count_errors(&reply);
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;

@@ -1,10 +1,13 @@
-//! The `tinykv.internal.StoreMonitor` service, from which the dashboard gets a store's counters,
-//! locks and lock waits. The service also provides the store's part of a debug bundle.
+//! The `tinykv.internal.StoreMonitor` service, which serves the dashboard, debug bundles, and the
+//! commands `top`, `locks` and `du`.
 //!
-//! The service reads only local state. It sends no Raft message, so hibernated regions stay
-//! hibernated.
+//! Except to end a transaction, the service reads only local state. It sends no Raft message, so
+//! hibernated regions stay hibernated.
 
-use std::{collections::BTreeMap, time::Duration};
+mod locks;
+mod space;
+
+use std::time::Duration;
 
 use axum::{
     Router,
@@ -12,32 +15,27 @@ use axum::{
 };
 use engine::{ColumnFamily, Snapshot};
 use proto::internal::{
-    ListTransactionsRequest, LockHolder, LockWait, ProbeRequest, StoreDiagnostics, StoreProbe,
-    StoreTransactions, store_monitor_server::StoreMonitor,
+    EndTransactionRequest, EndTransactionResponse, MeasureSpaceRequest, ProbeRequest, SpacePage,
+    StoreDiagnostics, StoreProbe, StoreProfile, StoreTransactions, WorkloadRequest,
+    store_monitor_server::StoreMonitor,
 };
-use rpc::monitoring::{health::node_security, usage::UsageMeter};
+use rpc::{
+    auth::{KeyScope, Limits},
+    monitoring::{health::node_security, usage::UsageMeter},
+    net::acceptor::check_scope,
+};
 use storage::{Error, Storage};
 use tls::Security;
 use tonic::{Request, Response, Status, codegen::Service as _};
-use txn::{Lock, LockKind};
-use types::{ApiMode, ApiVersion, Bytes, KeyRange, RequestContext, key};
+use types::{ApiMode, ApiVersion, KeyRange, RequestContext, key::structure::keyspace_of};
 
-use crate::kv::{KvService, errors, reads::ReadBudget};
-
-/// The limits of one lock scan. An open transactions page repeats the scan every two seconds.
-const SCANNED_LOCKS_MAX: u64 = 20_000;
-const PAGE_LOCKS: usize = 256;
-const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::{
+    kv::{KvService, errors},
+    workers::mvcc_gc::learn_key_mode,
+};
 
 /// The time limit for finding transactional data, which must not make a probe time out.
 const TXN_DATA_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// The number of transactions and of lock waits in a response.
-const HOLDERS_MAX: usize = 100;
-const WAITS_MAX: usize = 200;
-
-/// Keys are cut to this length. The dashboard shows less than that.
-const KEY_BYTES_MAX: usize = 256;
 
 /// An estimated cost that makes a read start in the read pool.
 const LONG_READ_STEPS: usize = usize::MAX;
@@ -51,6 +49,29 @@ pub(crate) struct MonitorService {
     usage: UsageMeter,
     /// The routes of the status port, which is often unreachable from other machines.
     status: Router,
+}
+
+/// The keys that a caller has asked for, and may see.
+#[derive(Clone, Debug, Default)]
+struct Visible {
+    keyspace: Option<u32>,
+    scope: Option<KeyScope>,
+}
+
+impl Visible {
+    fn to(request: &Request<WorkloadRequest>) -> Visible {
+        let scope = Limits::of_request(request).and_then(|limits| limits.scope().cloned());
+        Visible { keyspace: request.get_ref().keyspace, scope }
+    }
+
+    fn has_key(&self, key: &[u8]) -> bool {
+        self.has_keyspace(keyspace_of(key))
+            && self.scope.as_ref().is_none_or(|scope| scope.contains(key))
+    }
+
+    fn has_keyspace(&self, keyspace: Option<u32>) -> bool {
+        self.keyspace.is_none() || self.keyspace == keyspace
+    }
 }
 
 impl MonitorService {
@@ -89,6 +110,12 @@ impl MonitorService {
             own if own.0 == cluster_id => Ok(()),
             own => Err(Status::failed_precondition(format!("belongs to cluster {own}"))),
         }
+    }
+
+    /// Ensures that the store knows whether its records are raw or transactional.
+    async fn learn_key_mode(&self) -> Result<(), Status> {
+        let learned = learn_key_mode(self.kv.storage(), self.kv.scheduler()).await;
+        learned.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Returns whether the store holds a committed transactional key, or false if the search fails.
@@ -144,21 +171,54 @@ impl StoreMonitor for MonitorService {
 
     async fn list_transactions(
         &self,
-        request: Request<ListTransactionsRequest>,
+        request: Request<WorkloadRequest>,
     ) -> Result<Response<StoreTransactions>, Status> {
         self.check_cluster(request.get_ref().cluster_id)?;
-        let storage = self.kv.storage().clone();
-        let scan = move |budget: &ReadBudget<'_>| scan_locks(&storage, budget);
-        let scanned = self.kv.reads().run(LONG_READ_STEPS, SCAN_TIMEOUT, scan).await;
-        let (found, _) = scanned.map_err(|error| Status::unavailable(errors::text(&error)))?;
-        let edges = self.kv.storage().lock_wait_edges(WAITS_MAX);
-        let waits = edges.iter().map(|edge| LockWait {
-            waiter_ts: edge.start_ts.0,
-            holder_ts: edge.wait_for_ts.0,
-            key: shorten(&edge.key),
-        });
-        Ok(Response::new(StoreTransactions { waits: waits.collect(), ..found }))
+        self.learn_key_mode().await?;
+        locks::list(&self.kv, Visible::to(&request)).await.map(Response::new).map_err(unavailable)
     }
+
+    async fn end_transaction(
+        &self,
+        request: Request<EndTransactionRequest>,
+    ) -> Result<Response<EndTransactionResponse>, Status> {
+        self.check_cluster(request.get_ref().cluster_id)?;
+        self.learn_key_mode().await?;
+        let ended = locks::end(&self.kv, request.into_inner()).await;
+        ended.map(Response::new).map_err(|failure| Status::unavailable(failure.redacted()))
+    }
+
+    async fn get_profile(
+        &self,
+        request: Request<WorkloadRequest>,
+    ) -> Result<Response<StoreProfile>, Status> {
+        self.check_cluster(request.get_ref().cluster_id)?;
+        let visible = Visible::to(&request);
+
+        // A client's load covers all of its keys, so a caller with a prefix sees no client's load.
+        let mut profile = self.kv.profile().report(
+            self.kv.latency().now(),
+            |key| visible.has_key(key),
+            |client| visible.scope.is_none() && visible.has_keyspace(client.keyspace()),
+        );
+        profile.slow_requests = self.kv.latency().slow_requests_with_keys();
+        profile.slow_requests.retain(|request| visible.has_key(request.key()));
+        Ok(Response::new(profile))
+    }
+
+    async fn measure_space(
+        &self,
+        request: Request<MeasureSpaceRequest>,
+    ) -> Result<Response<SpacePage>, Status> {
+        check_scope(&request)?;
+        self.check_cluster(request.get_ref().cluster_id)?;
+        self.learn_key_mode().await?;
+        space::measure(&self.kv, request.into_inner()).await.map(Response::new)
+    }
+}
+
+fn unavailable(error: Error) -> Status {
+    Status::unavailable(errors::text(&error))
 }
 
 /// Runs `read` on the transactional records of all keyspaces.
@@ -169,75 +229,4 @@ fn inspect<T>(
     let is_v2 = storage.ident().api == ApiMode::V2;
     let api_version = if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 };
     storage.txn_inspect_local(&RequestContext { api_version, ..RequestContext::default() }, read)
-}
-
-/// Finds the oldest transactions with locks in the regions that this store leads. The locks of
-/// other regions are skipped, because their leaders report them.
-fn scan_locks(storage: &Storage, budget: &ReadBudget<'_>) -> Result<StoreTransactions, Error> {
-    let views = storage.raft().views();
-    let mut holders = BTreeMap::new();
-    let mut scanned_locks = 0;
-    let mut next = Some(Bytes::new());
-
-    while let Some(start) = next.take_if(|_| scanned_locks < SCANNED_LOCKS_MAX) {
-        budget.check(0)?;
-        let range = KeyRange { start, end: Bytes::new() };
-        let locks;
-        (locks, next) =
-            inspect(storage, |snapshot| txn::find_locks(snapshot, &range, |_| true, PAGE_LOCKS))?;
-        scanned_locks += locks.len() as u64;
-
-        // Count only the locks of regions that this store leads, so that replicas are not counted
-        // twice.
-        for (key, lock) in &locks {
-            if views.at(&key::encode(key)).is_some_and(|view| view.is_leader()) {
-                add_lock(&mut holders, key, lock);
-            }
-        }
-    }
-
-    let holders = holders.into_values().collect();
-    Ok(StoreTransactions { holders, waits: Vec::new(), scanned_locks, is_complete: next.is_none() })
-}
-
-/// Adds a lock to its transaction, and keeps only the oldest transactions.
-fn add_lock(holders: &mut BTreeMap<u64, LockHolder>, key: &[u8], lock: &Lock) {
-    let holder = holders.entry(lock.start_ts.0).or_insert_with(|| LockHolder {
-        start_ts: lock.start_ts.0,
-        primary: shorten(&lock.primary),
-        first_key: shorten(key),
-        ..LockHolder::default()
-    });
-    holder.locks += 1;
-    holder.ttl_ms = holder.ttl_ms.max(lock.ttl);
-    holder.has_prewrite |= lock.kind != LockKind::Pessimistic;
-    if holders.len() > HOLDERS_MAX {
-        holders.pop_last();
-    }
-}
-
-fn shorten(key: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
-}
-
-#[cfg(test)]
-mod tests {
-    use types::TimeStamp;
-
-    use super::*;
-
-    #[test]
-    fn only_the_oldest_transactions_are_kept() {
-        let mut holders = BTreeMap::new();
-        for (key, kind, ttl) in [(b"a", LockKind::Pessimistic, 9), (b"b", LockKind::Put, 3)] {
-            for start_ts in (1..=3 * HOLDERS_MAX as u64).rev() {
-                let lock = Lock::new(kind, vec![0; 4096], TimeStamp(start_ts), ttl);
-                add_lock(&mut holders, key, &lock);
-            }
-        }
-        assert!(holders.keys().copied().eq(1..=HOLDERS_MAX as u64));
-        let LockHolder { ttl_ms, primary, first_key, locks, has_prewrite, .. } = &holders[&1];
-        assert_eq!((*ttl_ms, *locks, *has_prewrite), (9, 2, true));
-        assert_eq!((primary.len(), &first_key[..]), (KEY_BYTES_MAX, &b"a"[..]));
-    }
 }

@@ -23,11 +23,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{
-    KvService,
-    call::{self, Call},
-    errors::ErrorResponse,
-};
+use crate::kv::{KvService, call, errors::ErrorResponse};
 
 /// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
@@ -60,7 +56,7 @@ macro_rules! service {
                 ) -> Result<Response<messages::$response>, Status> {
                     check_scope(&request)?;
                     let kv = self.kv.for_caller(&request);
-                    let call = Call::new(KvMethod::$method, request.get_ref(), kv.latency().now());
+                    let call = kv.call(KvMethod::$method, request.get_ref(), kv.latency().now());
                     let call = call.unary(request.metadata());
                     let handler = pin!(kv.$handler(request.into_inner()));
                     kv.redacted(kv.serve(&call, handler).await).into_unary()

@@ -39,7 +39,7 @@ impl TinyKvService {
     }
 
     fn call(&self, method: KvMethod, request: &Request<impl KvRequest>) -> Call {
-        Call::new(method, request.get_ref(), self.kv.latency().now()).unary(request.metadata())
+        self.kv.call(method, request.get_ref(), self.kv.latency().now()).unary(request.metadata())
     }
 
     /// The clients of the course's standalone server name no region, so this addresses their

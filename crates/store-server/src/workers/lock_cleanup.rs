@@ -1,7 +1,14 @@
 //! Resolves abandoned locks in the regions that this store leads. [`store_control::lock_cleanup`]
-//! finds the locks and decides when, and this worker sends the requests.
+//! finds the locks and decides when, and this worker sends the requests. It also notices old
+//! transactions, for `tinykv status`.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rpc::{live_config::LiveConfig, net::listen, process::Process};
@@ -39,7 +46,12 @@ const BUSY_PERCENT: u64 = 30;
 const RECOVERY_PAUSE_FACTOR: u32 = 9;
 
 /// Cleans up locks until the process drains.
-pub(crate) async fn run(kv: KvService, live: LiveConfig, process: Process) {
+pub(crate) async fn run(
+    kv: KvService,
+    live: LiveConfig,
+    process: Process,
+    has_old_locks: Arc<AtomicBool>,
+) {
     let passes = async {
         let mut suspects = Suspects::default();
         let mut scan_time = Duration::ZERO;
@@ -50,7 +62,10 @@ pub(crate) async fn run(kv: KvService, live: LiveConfig, process: Process) {
 
             // An outage holds clients up too, so a failure restarts all grace periods.
             match pass(&kv, &live, &mut suspects, &mut scan_time, &mut warnings).await {
-                Ok(()) => suspects.end_pass(),
+                Ok(has_old) => {
+                    has_old_locks.store(has_old, Ordering::Relaxed);
+                    suspects.end_pass();
+                }
                 Err(error) => {
                     log_failure(&mut warnings, kv.reads().clock().monotonic(), &error);
                     suspects = Suspects::default();
@@ -64,26 +79,22 @@ pub(crate) async fn run(kv: KvService, live: LiveConfig, process: Process) {
     }
 }
 
-/// Visits every lock once.
+/// Visits every lock once. Returns whether any belongs to an old transaction.
 async fn pass(
     kv: &KvService,
     live: &LiveConfig,
     suspects: &mut Suspects,
     scan_time: &mut Duration,
     warnings: &mut LogLimiter,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let clock = kv.reads().clock();
     let mut cursor = kv.storage().has_transactions().then(Bytes::new);
     let mut resolved = 0;
+    let mut has_old_locks = false;
     let mut concurrency: usize = 1;
 
     while cursor.is_some() {
         kv.reads().admission().yield_to_clients().await;
-        let grace = live.current().gc.lock_grace_period;
-        if grace.is_zero() {
-            break;
-        }
-
         let started_at = clock.monotonic();
         let page = allow_blocking(|| next_page(kv.storage(), &mut cursor))?;
         *scan_time += clock.monotonic().saturating_sub(started_at).min(PAGE_TIME_MAX);
@@ -91,7 +102,13 @@ async fn pass(
             continue;
         }
 
+        let grace = live.current().gc.lock_grace_period;
         let round = Round { ts: kv.scheduler_time().await?, now: clock.monotonic(), grace };
+        has_old_locks |= page.iter().any(|batch| batch.is_old(round));
+        if grace.is_zero() {
+            continue;
+        }
+
         let check = |(batch, mut suspect)| async move {
             let result = resolve(kv, &batch, &mut suspect, round).await;
             (suspect, result)
@@ -129,17 +146,12 @@ async fn pass(
         let store = kv.storage().ident().store_id.0;
         tracing::info!(store, locks = resolved, "resolved abandoned locks");
     }
-    Ok(())
+    Ok(has_old_locks)
 }
 
 fn log_failure(warnings: &mut LogLimiter, now: Duration, failure: &Failure) {
     let Some(suppressed) = warnings.admit(now) else { return };
-
-    // A key error contains user data.
-    let error = match failure {
-        Failure::Storage(error) => error.to_string(),
-        Failure::Key(_) => "the transaction's leader returned a key error".to_owned(),
-    };
+    let error = failure.redacted();
     tracing::warn!(error, suppressed, "failed to resolve abandoned locks; retrying");
 }
 

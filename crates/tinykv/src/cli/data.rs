@@ -462,19 +462,7 @@ impl ScopeArgs {
 
     /// Connects to the cluster and selects the keyspace.
     pub(super) async fn connect(&self, global: &Global) -> Result<Client, CliError> {
-        let client = connect(global).await?;
-        let Some(name) = &self.keyspace else { return Ok(client) };
-        client.with_keyspace(name).await.map_err(|error| match error.code() {
-            Code::ApiVersionMismatch => CliError::from(error)
-                .with_cause("A cluster in API mode v1 or v1ttl has no keyspaces.")
-                .with_remedy("omit --keyspace"),
-            Code::InvalidRequest => CliError::from(error)
-                .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
-                .with_remedy(
-                    "run `tinykv keyspaces` to list keyspaces, or `tinykv keyspaces create NAME`",
-                ),
-            _ => error.into(),
-        })
+        connect_to_keyspace(global, self.keyspace.as_deref()).await
     }
 
     /// Returns the key mode to use. `--raw` or `--txn` takes precedence over the cluster's key
@@ -486,6 +474,26 @@ impl ScopeArgs {
             (false, false) => client.cluster_state().await?.key_mode.unwrap_or(KeyMode::Raw),
         })
     }
+}
+
+/// Connects to the cluster, and selects a keyspace if one is given.
+pub(super) async fn connect_to_keyspace(
+    global: &Global,
+    keyspace: Option<&str>,
+) -> Result<Client, CliError> {
+    let client = connect(global).await?;
+    let Some(name) = keyspace else { return Ok(client) };
+    client.with_keyspace(name).await.map_err(|error| match error.code() {
+        Code::ApiVersionMismatch => CliError::from(error)
+            .with_cause("A cluster in API mode v1 or v1ttl has no keyspaces.")
+            .with_remedy("omit --keyspace"),
+        Code::InvalidRequest => CliError::from(error)
+            .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
+            .with_remedy(
+                "run `tinykv keyspaces` to list keyspaces, or `tinykv keyspaces create NAME`",
+            ),
+        _ => error.into(),
+    })
 }
 
 /// Runs `work` on a new single-threaded runtime until it completes or the user presses Ctrl-C.

@@ -367,6 +367,10 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
         good: true,
         ..Finding::failed("gc", advice.finding, advice.remedy)
     }));
+    findings.extend(snapshot.backups.age_note().map(|note| match &note.remedy {
+        Some(remedy) => Finding { good: true, ..Finding::failed("backup", &note.message, remedy) },
+        None => Finding::passed("backup", &note.message),
+    }));
     Ok(findings)
 }
 

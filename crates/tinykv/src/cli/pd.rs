@@ -37,8 +37,8 @@ pub(super) async fn find<T: DeserializeOwned>(
 }
 
 /// Percent-encodes a name for use as one segment of a path.
-pub(super) fn path_segment(name: &str) -> String {
-    name.bytes().map(|byte| format!("%{byte:02X}")).collect()
+pub(super) fn path_segment(name: impl AsRef<[u8]>) -> String {
+    name.as_ref().iter().map(|byte| format!("%{byte:02X}")).collect()
 }
 
 impl From<AdminError> for CliError {

@@ -1,4 +1,4 @@
-//! `tinykv regions`: lists regions with their key ranges, leaders, replicas and availability.
+//! `tinykv regions`: lists regions with their key ranges, leaders, replicas, sizes and availability.
 //! `tinykv regions merge` merges two regions.
 
 mod merge;
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use client::{KeyLayout, RegionInfo};
 use health::{ClusterSnapshot, is_available};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use types::{KeyMode, KeyRange, StoreId};
 
@@ -36,7 +37,8 @@ use super::{
          tinykv regions --hot                  list the busiest regions with their traffic\n  \
          tinykv regions merge 42 43            merge two adjacent regions\n\n\
          The STATE column shows whether the region is available for reads and writes. Plain output \
-         has \"serves\" for available and \"stands still\" for unavailable."
+         has \"serves\" for available and \"stands still\" for unavailable. SIZE is an estimate for \
+         one replica, includes old versions, and is rounded up to MiB."
 )]
 pub(super) struct RegionsArgs {
     #[command(subcommand)]
@@ -74,6 +76,8 @@ type RegionsById = BTreeMap<u64, Value>;
 
 /// The fields of a region in the scheduler's HTTP API that hold its traffic per second.
 const RATES: [&str; 2] = ["read_rate", "write_rate"];
+
+const REGIONS_PER_PAGE: usize = 256;
 
 /// Runs `tinykv regions`.
 pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError> {
@@ -113,13 +117,46 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
             health::visit_regions(&client, key.map_or_else(KeyRange::all, only), select).await?;
         }
 
+        // Scripts may count the columns of plain output, so it has no sizes.
+        let is_plain = global.output == Format::Plain;
+        let sizes = sizes(global, if is_plain { &[] } else { &snapshot.regions }).await?;
+
         if let Some(hot) = &hot {
             snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));
         }
         let reasons = matching_ids.filter(|all| all.values().any(|it| it["reason"].is_string()));
-        Ok(show(&snapshot, hot.as_ref(), reasons.as_ref(), layout, global.output))
+        Ok(show(&snapshot, &sizes, hot.as_ref(), reasons.as_ref(), layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Returns the estimated sizes of `regions`, which must be in key order. Omits unknown sizes.
+async fn sizes(global: &Global, regions: &[RegionInfo]) -> Result<BTreeMap<u64, u64>, CliError> {
+    #[derive(Deserialize)]
+    struct Page {
+        regions: Vec<Listed>,
+    }
+    #[derive(Deserialize)]
+    struct Listed {
+        id: u64,
+        #[serde(rename = "approximate_size")]
+        mib: u64,
+    }
+
+    let admin = pd::admin(global)?;
+    let mut sizes = BTreeMap::new();
+    for RegionInfo { region, .. } in regions {
+        if sizes.contains_key(&region.id.0) {
+            continue;
+        }
+
+        let start = pd::path_segment(&region.range.start);
+        let path = format!("/pd/api/v1/regions/key?key={start}&limit={REGIONS_PER_PAGE}");
+        let Some(page) = admin.find::<Page>(&path).await? else { break };
+        sizes.extend(page.regions.iter().map(|listed| (listed.id, listed.mib << 20)));
+    }
+    sizes.retain(|_, bytes| *bytes > 0);
+    Ok(sizes)
 }
 
 /// Returns a region's queries and bytes per second, summed over reads and writes.
@@ -139,6 +176,7 @@ async fn check(global: &Global, condition: &str) -> Result<RegionsById, CliError
 /// Formats the regions. If `traffic` or `reasons` is given, it must contain all of them.
 fn show(
     snapshot: &ClusterSnapshot,
+    sizes: &BTreeMap<u64, u64>,
     traffic: Option<&RegionsById>,
     reasons: Option<&RegionsById>,
     layout: KeyLayout,
@@ -164,6 +202,9 @@ fn show(
             stores(info),
             state.text(format).to_owned(),
         ];
+        if format == Format::Table {
+            row.push(sizes.get(&info.region.id.0).map_or("-".to_owned(), |it| output::bytes(*it)));
+        }
         for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
             let [queries, bytes] =
                 ["queries", "bytes"].map(|unit| rate[unit].as_u64().unwrap_or(0));
@@ -177,6 +218,7 @@ fn show(
 
     let json_line = |info: &RegionInfo| {
         let mut object = region_object(info);
+        object.insert("size_bytes".to_owned(), json!(sizes.get(&info.region.id.0)));
         if let Some(all) = traffic {
             object
                 .extend(RATES.map(|rate| (rate.to_owned(), all[&info.region.id.0][rate].clone())));
@@ -197,6 +239,7 @@ fn show(
                 ("LEADER", Align::Left),
                 ("STORES", Align::Left),
                 ("STATE", Align::Left),
+                ("SIZE", Align::Right),
             ];
             if traffic.is_some() {
                 let rates = ["READS/S", "READ BYTES/S", "WRITES/S", "WRITTEN BYTES/S"];

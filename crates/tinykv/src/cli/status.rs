@@ -283,10 +283,11 @@ impl Status {
             ("REGIONS", Align::Right),
             ("LEADERS", Align::Right),
             ("USED / DISK", Align::Left),
+            ("FREE", Align::Right),
             ("VERSION", Align::Left),
         ];
         if has_memory {
-            columns.insert(6, ("MEM", Align::Left));
+            columns.insert(7, ("MEM", Align::Left));
         }
         let has_labels = self.stores.iter().any(|store| !store.labels.is_empty());
         if has_labels {
@@ -308,6 +309,7 @@ impl Status {
                         format!("{} / {}", output::bytes(store.used), output::bytes(capacity))
                     }
                 },
+                if store.capacity == 0 { String::new() } else { output::bytes(store.available) },
                 if store.program.is_empty() { &store.version } else { &store.program }.clone(),
             ];
             if has_memory {
@@ -315,7 +317,7 @@ impl Status {
                     0 => String::new(),
                     total => format!("{:.0} %", store.memory_used as f64 * 100.0 / total as f64),
                 };
-                row.insert(6, percent);
+                row.insert(7, percent);
             }
             if has_labels {
                 let labels = store.labels.iter().map(|(key, value)| format!("{key}={value}"));
@@ -570,10 +572,10 @@ mod tests {
         let status = status(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
         insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 42 regions · healthy
-        STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK         MEM   VERSION
-        1      10.0.0.1:20160  up          42       14  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        2      10.0.0.2:20160  up          42       14  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        3      10.0.0.3:20160  up          42       14  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
+        1      10.0.0.1:20160  up          42       14  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        2      10.0.0.2:20160  up          42       14  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        3      10.0.0.3:20160  up          42       14  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
         ");
         let plain = status.to_plain();
         assert_eq!(
@@ -605,10 +607,10 @@ mod tests {
         let status = status(vec![store(1, 3), store(2, 41), full], &regions);
         insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 3 regions · 1 region unavailable · 4 problems
-        STORE  ADDRESS         STATE         REGIONS  LEADERS  USED / DISK         MEM   VERSION
-        1      10.0.0.1:20160  up                  3        2  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        2      10.0.0.2:20160  disconnected        3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        3      10.0.0.3:20160  up                  3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        STORE  ADDRESS         STATE         REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
+        1      10.0.0.1:20160  up                  3        2  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        2      10.0.0.2:20160  disconnected        3        0  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        3      10.0.0.3:20160  up                  3        0  1.2 GiB / 80.0 GiB   1.0 GiB  31 %  tinykv-0.1.0
         ! store 2: no heartbeat for 41.0 s
           try  start the store, or check its log and the network; if its disk is lost, replace it and run `tinykv stores remove 2`
         ! store 3: only 1.0 GiB of disk space left
@@ -636,10 +638,10 @@ mod tests {
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
         insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 2 regions · 2 regions unavailable · 4 problems
-        STORE  ADDRESS         STATE        REGIONS  LEADERS  USED / DISK         MEM   VERSION
-        1      10.0.0.1:20160  up                 2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        2      10.0.0.2:20160  unreachable        2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        3      10.0.0.3:20160  unreachable        2        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        STORE  ADDRESS         STATE        REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
+        1      10.0.0.1:20160  up                 2        1  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        2      10.0.0.2:20160  unreachable        2        1  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
+        3      10.0.0.3:20160  unreachable        2        0  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
         ! store 2: unreachable at 10.0.0.2:20160: Connection refused
           try  start the store, or check its log and the network
         ! store 3: unreachable at 10.0.0.3:20160: Connection refused
@@ -746,8 +748,8 @@ mod tests {
         assert!(status.healthy);
         insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 1 store · 1 region · healthy
-        STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK  VERSION
-        1      10.0.0.1:20160  up           1        1               tinykv-0.1.0
+        STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK  FREE  VERSION
+        1      10.0.0.1:20160  up           1        1                     tinykv-0.1.0
         ");
     }
 

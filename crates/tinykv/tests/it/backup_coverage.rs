@@ -204,7 +204,7 @@ impl TestCluster {
     }
 }
 
-fn context(region: &Region, version: ApiVersion) -> Option<pb::Context> {
+pub(crate) fn context(region: &Region, version: ApiVersion) -> Option<pb::Context> {
     Some(pb::Context {
         region_id: region.id.0,
         region_epoch: Some(epoch_to_proto(region.epoch)),

@@ -20,7 +20,7 @@ async fn page_where(scheduler: &str, path: &str, is_ready: impl Fn(&str) -> bool
     eventually(&format!("{scheduler}{path} is ready"), fetch, |page| is_ready(page)).await
 }
 
-async fn page_with(scheduler: &str, path: &str, texts: &[&str]) -> String {
+pub(crate) async fn page_with(scheduler: &str, path: &str, texts: &[&str]) -> String {
     page_where(scheduler, path, |page| texts.iter().all(|text| page.contains(text))).await
 }
 

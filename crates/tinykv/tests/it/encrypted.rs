@@ -39,6 +39,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     ok(&[&issue[..], &["app", "--role", "write"]].concat());
     ok(&[&issue[..], &["reader", "--role", "read"]].concat());
     ok(&[&issue[..], &["ops", "--role", "admin"]].concat());
+    ok(&[&issue[..], &["shop", "--role", "write", "--prefix", "shop/"]].concat());
     let no_prefix = [&issue[..], &["some", "--role", "read", "--prefix", ""]].concat();
     let (code, _, stderr) = output(TINYKV, dir, &no_prefix);
     assert_eq!(code, 2);
@@ -75,6 +76,15 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert_eq!(run("app", &["backup", "backups"]).0, 0);
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
     assert_eq!(run("reader", &["get", "old"]).1, "world\n");
+
+    // The reports show only the keys that the caller may read.
+    assert_eq!(run("shop", &["put", "shop/cart/1", "milk"]).0, 0);
+    assert!(run("reader", &["top"]).1.contains("hello"));
+    let top = run("shop", &["top"]).1;
+    assert!(top.contains("shop/cart/1") && !top.contains("hello"), "{top}");
+    assert!(run("shop", &["du", "shop/"]).1.contains("shop/cart/"));
+    assert_eq!(run("shop", &["du"]).0, 7);
+    assert_eq!(run("app", &["locks", "end", "1", "--yes"]).0, 7);
 
     assert_eq!(run("app", &["verify"]).0, 7);
     assert!(run("ops", &["verify"]).1.contains("all replicas match"));

@@ -54,3 +54,4 @@ mod transactions;
 mod unattended;
 mod verify;
 mod watch;
+mod workload;

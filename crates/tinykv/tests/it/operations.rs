@@ -57,6 +57,9 @@ procedures! {
     collect_a_debug_bundle(ThreeRawStores) {
         "Collect a debug bundle" => machines::debug_bundle,
     }
+    inspect_an_application(OneTxnStore) {
+        "Find what slows an application" => status::inspect_application,
+    }
     manage_keyspaces(Keyspaces) {
         "Manage keyspaces" => machines::keyspaces,
     }

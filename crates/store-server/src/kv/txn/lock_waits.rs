@@ -13,7 +13,7 @@ use txn::{KeyError, LockInfo, WaitFor};
 use types::{Bytes, TimeStamp, limits};
 
 use super::{convert_txn::wait_to_proto, status::Status};
-use crate::kv::{KvService, errors::ErrorResponse};
+use crate::kv::{KvService, admission::WORK, errors::ErrorResponse};
 
 /// The maximum size of the keys and tags in a GetLockWaitInfo response. It fits
 /// [`limits::LOCK_WAITS_MAX`] waits with TiDB's keys and tags, and stays below gRPC's default
@@ -77,6 +77,12 @@ impl LockWaitEnv for LockWaiter<'_> {
 
     fn tag(&self) -> Bytes {
         self.tag.clone()
+    }
+
+    fn on_wait(&self, locked: &LockInfo) {
+        let Ok(work) = WORK.try_with(|work| *work) else { return };
+        let now = self.kv.latency().now();
+        self.kv.profile().on_lock_wait(now, &work, &locked.key, locked.start_ts.0);
     }
 
     fn deadlock(&self, edges: Vec<WaitFor>) -> WaitFuture<'_, KeyError> {

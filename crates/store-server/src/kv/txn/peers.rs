@@ -63,6 +63,14 @@ impl Failure {
         Failure::Key(Box::new(kvrpcpb::KeyError { abort, ..Default::default() }))
     }
 
+    /// Describes the failure without user data, which a key error contains.
+    pub(crate) fn redacted(&self) -> String {
+        match self {
+            Failure::Storage(error) => error.to_string(),
+            Failure::Key(_) => "the transaction's leader returned a key error".to_owned(),
+        }
+    }
+
     pub(crate) fn into_response<A: KeyErrorResponse>(self) -> A {
         match self {
             Failure::Storage(error) => A::failed(&error),

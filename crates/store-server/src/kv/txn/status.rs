@@ -132,6 +132,22 @@ impl KvService {
         .await
     }
 
+    /// Decides the transaction of `lock` as if it had expired. Unlike an expiry, this also leaves a
+    /// rollback record for a pessimistic primary lock, so that its client cannot commit later.
+    pub(crate) async fn force_status(&self, lock: &LockInfo) -> Result<Status, Failure> {
+        let request = CheckTxnStatusRequest {
+            rollback_if_not_exist: true,
+            resolving_pessimistic_lock: false,
+            ..status_request(&lock.primary_lock, TimeStamp(lock.lock_version), TimeStamp::MAX)
+        };
+        match self.send_status_request(request).await? {
+            Status::Live { lock, .. } if lock.use_async_commit => {
+                self.recover_async_commit(&lock, TimeStamp::MAX).await
+            }
+            status => Ok(status),
+        }
+    }
+
     /// Determines the outcome of an expired async-commit transaction from its secondaries, and
     /// records the outcome at the primary.
     async fn recover_async_commit(

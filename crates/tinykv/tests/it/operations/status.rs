@@ -88,3 +88,22 @@ fn status_reports_down_store_and_suggests_recovery() {
     let _original = start(1, &store);
     eventually_blocking("the original store serves", status, |text| text.contains(" healthy"));
 }
+
+/// Leaves a transaction open, and finds and ends it with the manual's commands.
+pub(super) fn inspect_application(section: &Section, site: &mut Site) {
+    site.ok("tinykv put stock/7 1");
+    assert!(site.ok(section.command("tinykv du")).contains("stock/"));
+
+    block_on(async {
+        let client = patient::connect([site.map_addresses("10.0.0.1:2379")]).await;
+        let mut txn = client.txn().begin_pessimistic().await.unwrap();
+        txn.put("stock/7", "0").await.unwrap();
+        let id = txn.start_ts().to_string();
+
+        assert!(site.ok(section.command("tinykv top")).contains("127.0.0.1"));
+        assert!(site.ok(section.command("tinykv locks")).contains(&id));
+        site.ok(&section.command("tinykv locks end").replace("TRANSACTION", &(id + " --yes")));
+        txn.commit().await.unwrap_err();
+    });
+    assert_eq!(site.ok("tinykv get stock/7"), "1\n");
+}
