@@ -1,6 +1,6 @@
 # A cluster of three nodes for development, without TLS. Each node runs a scheduler and a store.
 #
-#   docker compose -f packaging/compose.yaml up --wait
+#   TINYKV_STORAGE__KEY_MODE=txn docker compose -f packaging/compose.yaml up --wait
 #
 # See docs/operating/containers.md.
 name: tinykv
@@ -15,6 +15,10 @@ x-node: &node
     TINYKV_HTTP__ALLOW_REMOTE: "true"
     TINYKV_HTTP__DATA_API: "true"
     TINYKV_MEMORY__LIMIT: 512MiB
+    # This is also the image's default.
+    TINYKV_GC__LIFE_TIME: 24h
+    # Compose takes the value from the shell. A fixed one would stop a cluster that has the other mode.
+    TINYKV_STORAGE__KEY_MODE:
   healthcheck:
     test: [CMD-SHELL, "tinykv probe 127.0.0.1:2379 && tinykv probe 127.0.0.1:20180"]
     interval: 2s

@@ -272,8 +272,8 @@ catalogue! {
                 writes that the node has already acknowledged, so the node cannot safely rejoin \
                 the cluster with this data.",
         remedy: "start the node with its latest data directory; if the latest directory is lost, \
-                 start the node with an empty directory to rebuild its data from the other \
-                 replicas",
+                 keep this copy, and start the node with an empty directory to rebuild its data \
+                 from the other replicas",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
@@ -416,8 +416,9 @@ catalogue! {
         title: "write conflict",
         cause: "Another transaction wrote one of the same keys, and committed after this \
                 transaction started.",
-        remedy: "retry in a new transaction, and repeat the reads too; to avoid conflicts, use a \
-                 pessimistic transaction, which locks keys before reading them",
+        remedy: "retry in a new transaction, and repeat the reads too; `tinykv top` shows the \
+                 contended keys; a pessimistic transaction waits instead, but it loses updates \
+                 unless it reads each key with a lock, as get_for_update does",
         retryable: false, alias: "KV:Storage:WriteConflict"
     }
     KeyExists = "TK4202" {
@@ -436,7 +437,8 @@ catalogue! {
     TxnAborted = "TK4204" {
         title: "transaction was rolled back",
         cause: "The transaction ran too long or its client stopped sending heartbeats, so its \
-                locks expired. Another client or a store then rolled back the transaction.",
+                locks expired. Another client or a store then rolled back the transaction. An \
+                administrator can also end a transaction.",
         remedy: "retry in a new transaction, and keep transactions short",
         retryable: false, alias: "KV:Storage:TxnLockNotFound"
     }
@@ -444,7 +446,7 @@ catalogue! {
         title: "key is locked by another transaction",
         cause: "The transaction that holds the lock is still running, or its client crashed and \
                 the lock's TTL has not expired yet.",
-        remedy: "retry in a few seconds",
+        remedy: "retry in a few seconds; if the lock stays, run `tinykv locks` to find its holder",
         retryable: true, alias: "KV:Storage:KeyIsLocked"
     }
     NotLeader = "TK5001" {
@@ -499,7 +501,8 @@ catalogue! {
         title: "write outcome is unknown",
         cause: "The store accepted the write, but then the store stopped or the request timed out \
                 before a response arrived. The write may or may not have been applied.",
-        remedy: "read the key to check the result, and retry only idempotent writes",
+        remedy: "retry only idempotent writes; a read can prove that the write succeeded, but not \
+                 that it failed, because it may still be applied",
         retryable: false, alias: ""
     }
     DataIsNotReady = "TK5010" {
@@ -531,7 +534,7 @@ catalogue! {
                 rebuilds a corrupt replica automatically if the region has a healthy one.",
         remedy: "keep the data directory, and run `tinykv status`; replace a node that cannot \
                  start only while all other nodes are up and every region has a leader; otherwise \
-                 see `tinykv recover --help` and `tinykv restore --only-missing`",
+                 see `tinykv recover --help` and `tinykv restore --help`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {
@@ -574,8 +577,9 @@ catalogue! {
         cause: "The range being restored already contains keys that differ from the backup, or \
                 the cluster has no keyspace that matches the backup. By default, a restore never \
                 overwrites or deletes keys.",
-        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys match \
-                 the backup, or --prefix a/ --to b/ to restore under a different prefix",
+        remedy: "restore into an empty cluster, or under another prefix with --prefix a/ --to b/; \
+                 --only-missing revives every key deleted since the backup, and --overwrite undoes \
+                 every later write, so preview either with --dry-run",
         retryable: false, alias: ""
     }
     BackupOutdated = "TK8006" {

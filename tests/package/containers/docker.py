@@ -120,6 +120,9 @@ def check_run_line(docker: Docker, checks: Checks) -> None:
 
 def check_compose(docker: Docker, checks: Checks) -> None:
     services = yaml.safe_load((SOURCE / "packaging/compose.yaml").read_text())["services"]
+    for service in services.values():
+        # Compose takes this variable from the shell, where the manual sets it.
+        service["environment"]["TINYKV_STORAGE__KEY_MODE"] = "txn"
 
     def up(*names: str) -> None:
         for container in [docker.start(name, services[name]) for name in names]:
