@@ -90,6 +90,22 @@ def wait_until_dispensable(cluster, tls, store):
     run_cli(cluster, tls, "ok-to-stop", "--store", address, "--wait", "3m")
 
 
+@pytest.mark.tinykv(stores=1)
+def test_tls_variables_apply_only_to_their_cluster(secure, tinykv_cluster, monkeypatch):
+    cluster, tls = secure
+    monkeypatch.setenv("TINYKV_ENDPOINTS", cluster.endpoints)
+    for name, path in tls._asdict().items():
+        monkeypatch.setenv(f"TINYKV_SECURITY__{name.upper()}_PATH", str(path))
+
+    for endpoints in (None, cluster.endpoints, tinykv_cluster.endpoints):
+        with tinykv.Client(endpoints, timeout=60) as client:
+            assert client.get("missing") is None
+
+    monkeypatch.delenv("TINYKV_SECURITY__KEY_PATH")
+    with pytest.raises(ValueError, match="KEY_PATH"):
+        tinykv.Client()
+
+
 def test_bank_keeps_its_total(secure):
     cluster, tls = secure
     with pytest.raises(tinykv.RejectedError, match="TLS"):

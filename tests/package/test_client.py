@@ -346,6 +346,64 @@ def test_forked_child_reconnects_but_leaves_transactions_alone(tinykv_client):
     assert read_all(tinykv_client) == {b"child": b"1", b"parent": b"1"}
 
 
+DAEMON = """
+import os, socket, sys, tinykv
+with tinykv.Client(sys.argv[1]) as client:
+    client.put("k", "v")
+if os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+
+os.closerange(3, 256)
+sockets = [end for _ in range(int(sys.argv[2])) for end in socket.socketpair()]
+for end in sockets:
+    end.setblocking(False)
+    end.send(b"order")
+assert tinykv.Client(sys.argv[1]).get("k") == b"v"
+assert all(end.recv(5) == b"order" for end in sockets)
+"""
+
+
+@pytest.mark.parametrize("pairs", ["0", "8"])
+def test_daemon_keeps_its_own_descriptors(tinykv_cluster, pairs):
+    command = [sys.executable, "-c", DAEMON, tinykv_cluster.endpoint, pairs]
+    subprocess.run(command, check=True, timeout=120)
+
+
+def test_remedy_of_a_conflict_loses_no_update(tinykv_client):
+    def collide():
+        with tinykv_client.transaction() as txn:
+            txn.put("n", "1")
+            tinykv_client.put("n", "0")
+
+    with pytest.raises(tinykv.ConflictError) as conflict:
+        collide()
+    [read] = re.findall(r"\bget\w*", conflict.value.remedy)
+
+    @tinykv.transactional(mode="pessimistic")
+    def add(txn):
+        txn.put("n", str(int(getattr(txn, read)("n")) + 1))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(add, [tinykv_client] * 100))
+    assert tinykv_client.get("n") == b"100"
+
+
+def test_many_conflicts_log_one_warning_without_the_key(tinykv_client, caplog, monkeypatch):
+    monkeypatch.setattr("tinykv._retry._Backoff._next_warning", 0.0)
+    rivals = list(range(12))
+
+    @tinykv.transactional
+    def write(txn):
+        txn.put("secret", "mine")
+        if rivals:
+            tinykv_client.put("secret", str(rivals.pop()))
+
+    write(tinykv_client)
+    [warning] = caplog.messages
+    assert "10 conflicts" in warning
+    assert "secret" not in warning
+
+
 def test_one_line_calls(client):
     for key in ("a", "a/1", "a/2", "b"):
         client.put(key, "1")

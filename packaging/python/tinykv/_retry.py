@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 _PAUSE_MIN_SECONDS = 0.002
 _PAUSE_MAX_SECONDS = 0.5
 
+# A call that has had this many conflicts logs a warning. A process logs one per interval at most.
+_WARNING_CONFLICTS = 10
+_WARNING_INTERVAL_SECONDS = 60
+
 
 class _Decorator(Protocol):
     @overload
@@ -157,10 +161,13 @@ class _Call:
 
 
 class _Backoff:
+    _next_warning = 0.0
+
     def __init__(self, timeout: Seconds) -> None:
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         self._deadline = time.monotonic() + seconds
         self._bound = _PAUSE_MIN_SECONDS
+        self._conflicts = 0
 
     def pause_or_raise(self, error: Error) -> float:
         """Returns the pause before the next attempt, or raises `error` if the time is up."""
@@ -169,5 +176,11 @@ class _Backoff:
             raise error
 
         log.debug("retrying a transaction: %s", error)
+        self._conflicts += isinstance(error, ConflictError)
+        if self._conflicts >= _WARNING_CONFLICTS and time.monotonic() >= _Backoff._next_warning:
+            _Backoff._next_warning = time.monotonic() + _WARNING_INTERVAL_SECONDS
+            message = "a transaction has had %d conflicts; `tinykv top` shows the contended keys"
+            log.warning(message, self._conflicts)
+
         self._bound = min(2 * self._bound, _PAUSE_MAX_SECONDS)
         return pause

@@ -26,6 +26,9 @@ INTERRUPTIONS = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)
 
 _PYTHON_MIN = (3, 10)
 
+# The command line reads the same variables.
+_TLS_VARIABLES = [f"TINYKV_SECURITY__{file}_PATH" for file in ("CA", "CERT", "KEY")]
+
 
 def new_connection(
     endpoints: str | Iterable[str] | None,
@@ -39,10 +42,28 @@ def new_connection(
         raise ImportError("the tinykv client needs CPython 3.10 or later, with the GIL")
     from ._native import Connection
 
-    if endpoints is None:
-        endpoints = os.environ.get("TINYKV_ENDPOINTS", "").strip() or "127.0.0.1:2379"
+    default = _split(os.environ.get("TINYKV_ENDPOINTS", "").strip() or "127.0.0.1:2379")
+    addresses = default if endpoints is None else _split(endpoints)
+
+    # The variables describe one cluster. A program may also use another one, as its tests do.
+    is_named = "TINYKV_ENDPOINTS" in os.environ and set(addresses) <= set(default)
+    if tls is None and (endpoints is None or is_named):
+        tls = _tls_from_environment()
+    return Connection(addresses, tls, keyspace, timeout)
+
+
+def _split(endpoints: str | Iterable[str]) -> list[str]:
     addresses = endpoints.replace(",", " ").split() if isinstance(endpoints, str) else endpoints
-    return Connection([it.strip() for it in addresses], tls, keyspace, timeout)
+    return [it.strip() for it in addresses]
+
+
+def _tls_from_environment() -> TLS | None:
+    missing = [name for name in _TLS_VARIABLES if not os.environ.get(name)]
+    if len(missing) == len(_TLS_VARIABLES):
+        return None
+    if missing:
+        raise ValueError(f"the TLS variables are incomplete: also set {' and '.join(missing)}")
+    return TLS(*(os.environ[name] for name in _TLS_VARIABLES))
 
 
 def on_released(is_complete: bool) -> None:
