@@ -28,21 +28,6 @@ pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed::new(packages(root)?, "packages without warnings"))
 }
 
-/// Runs the `make` commands of the course guide. Each must run a test.
-pub(crate) fn course(root: &Path) -> anyhow::Result<Executed> {
-    let mut total = 0;
-    for project in 1..=4 {
-        let page = std::fs::read_to_string(root.join(format!("docs/course/project{project}.md")))?;
-        for target in page.lines().filter_map(|line| line.strip_prefix("make ")) {
-            let output = stream(with_timeout(BUILD_TIMEOUT, "make").current_dir(root).arg(target))?;
-            let passed = tests_passed(&output)?;
-            ensure!(passed > 0, "make {target} ran no test");
-            total += passed;
-        }
-    }
-    Ok(Executed::new(total, "tests of the course"))
-}
-
 pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT);
     // Include private items, because these docs are mainly read by contributors.

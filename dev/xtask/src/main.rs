@@ -6,6 +6,7 @@
 //! - `clients` runs third-party TiKV clients against tinykv.
 //! - `figures` runs the benchmarks, and generates the manual's tables from the results.
 //! - `package` builds the release packages.
+//! - `exercise` prepares an exercise of the course.
 //!
 //! This crate links only `launcher`. It runs the product through cargo and the binaries, as a user
 //! would.
@@ -17,6 +18,7 @@ mod checks;
 mod ci;
 mod clients;
 mod cluster;
+mod course;
 mod downstream;
 mod examples;
 mod faults;
@@ -66,6 +68,8 @@ enum Command {
     Figures(figures::FiguresArgs),
     /// Build the Debian package, the tarball and the Python wheel.
     Package(package::PackageArgs),
+    /// Copy the sources without the body of one function, for you to write again.
+    Exercise(course::ExerciseArgs),
 }
 
 fn main() -> ExitCode {
@@ -76,6 +80,7 @@ fn main() -> ExitCode {
         Command::Tidy => tidy::run(&root).map(|executed| println!("{executed}")),
         Command::Figures(args) => figures::run(&root, &args),
         Command::Package(args) => package::run(&root, &args),
+        Command::Exercise(args) => course::run(&root, &args),
         Command::Clients => clients::run(&root).map(|executed| println!("{executed}")),
     };
     match result {

@@ -6,6 +6,7 @@
 
 mod assertions;
 pub(crate) mod dependencies;
+mod excerpts;
 mod figures;
 mod formats;
 mod lexer;
@@ -77,6 +78,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     findings.extend(assertions::check(&files));
     findings.extend(formats::check(&files));
     findings.extend(names::check(&files));
+    findings.extend(excerpts::check(&files));
     findings.extend(figures::check(&files));
     let stale = crate::figures::check_pages(root)?;
     findings.extend(stale.into_iter().map(|message| Finding::new("figures", message)));

@@ -1,5 +1,5 @@
 //! The tests of project 1 of the TinyKV course, ported to this crate's API. Each runs on the
-//! in-memory engine and on fjall.
+//! in-memory engine and on the LSM engine.
 
 use std::{path::Path, sync::Arc};
 
@@ -12,13 +12,13 @@ use crate::support::{Store, bytes, pair};
 /// Runs a test once per engine, on an empty store.
 fn on_each_engine(test: impl Fn(&RawServer)) {
     let dir = tempfile::tempdir().unwrap();
-    for engine in [Arc::new(MemoryEngine::new()) as Arc<dyn Engine>, fjall(dir.path())] {
+    for engine in [Arc::new(MemoryEngine::new()) as Arc<dyn Engine>, lsm(dir.path())] {
         let store = Store::with(ApiMode::V1, engine, StorageOptions::default());
         test(&RawServer { ctx: store.context(b""), store });
     }
 }
 
-fn fjall(dir: &Path) -> Arc<dyn Engine> {
+fn lsm(dir: &Path) -> Arc<dyn Engine> {
     engine::open(Kind::Lsm, dir, &Options::default()).unwrap()
 }
 

@@ -8,7 +8,7 @@ use super::{
     Trigger::{Always, Never, Nightly, Rotation},
 };
 use crate::{
-    bank, browser, checks, clients, downstream,
+    bank, browser, checks, clients, course, downstream,
     faults::{self, Scenario},
     figures, fuzz, go_clients, lint, macos,
     package::{containers, smoke_test},
@@ -162,8 +162,8 @@ pub(crate) const SUITES: &[Suite] = &[
         ]),
     Suite::new("grafana", Never, 1, "the Grafana queries", |root, _| browser::grafana(root))
         .needs(&[Program("prometheus")]),
-    Suite::new("course", Never, 6, "the commands of the course guide", |root, _| {
-        checks::course(root)
+    Suite::new("course", Never, 6, "the lessons' commands and exercises", |root, _| {
+        course::suite(root)
     })
     .lane(Background),
     Suite::new("downstream", Never, 4, "tinykv as a dependency", |root, _| downstream::run(root))
@@ -192,7 +192,7 @@ pub(crate) const SUITES: &[Suite] = &[
     .needs(&[History]),
     Suite::new("emptied-regions", Never, 5, "mass merges", faults::emptied_regions).lane(Alone),
     Suite::new("gates", Never, 71, "the benchmarks", |root, _| figures::suite(root))
-        .needs(&[Program("go"), Program("mysql"), Program("psql"), Variable(tidb::SERVER)])
+        .needs(&[Root, Program("go"), Program("mysql"), Program("psql"), Variable(tidb::SERVER)])
         .lane(Alone),
     Suite::new("sim-etcd", Nightly, 0, "simulated etcd clients", |root, budget| {
         simulator::seeds(root, World::Etcd, budget)
