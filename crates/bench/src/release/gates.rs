@@ -7,7 +7,6 @@
 
 pub(crate) mod args;
 mod changes;
-mod cold_reads;
 mod costs;
 mod fairness;
 mod first_read;
@@ -70,7 +69,6 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Neighbors => stages::neighbors(&args).await,
             Stage::Fairness => fairness::run(&args).await,
             Stage::SlowDisk => stages::slow_disk(&args).await,
-            Stage::ColdReads => cold_reads::run(&args).await,
             Stage::IdleWrites => idle_writes::run(&args).await,
             Stage::Tls => costs::tls(&args).await,
             Stage::Encryption => costs::encryption(&args).await,

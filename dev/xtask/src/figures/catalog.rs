@@ -29,6 +29,7 @@ pub(super) enum Tool {
     Chaos,
     Python,
     Scans,
+    Disk,
 }
 
 #[derive(Debug)]
@@ -103,11 +104,6 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
         ("p50 with one client", "puts.p50_ratio", COST),
         ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", TAIL),
     ]),
-    ("cold-reads", Tool::Gates, &[
-        ("Gets, one client", "cold_reads.single", SPEEDUP),
-        ("Gets, 32 clients", "cold_reads.concurrent", SPEEDUP),
-        ("Gets of 50 keys, one client", "cold_reads.batch", SPEEDUP),
-    ]),
     ("storage", Tool::Gates, &[
         ("Load: write amplification", "storage.load_amplification", COST),
         ("Load: disk usage relative to live data", "storage.load_disk_ratio", COST),
@@ -179,7 +175,8 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
 
 /// Returns all benchmarks. Those that need other products come first, so that they fail early.
 pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
-    let mut benchmarks = vec![scans(scale), etcd(scale), overload(scale), python(scale)];
+    let mut benchmarks =
+        vec![scans(scale), cold_reads(scale), etcd(scale), overload(scale), python(scale)];
     benchmarks.extend(failovers(scale));
     for &(name, tool, rows) in STAGES {
         let arguments =
@@ -202,6 +199,17 @@ fn scans(scale: Scale) -> Benchmark {
     ];
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(400_000, 10_000));
     Benchmark { name: "scans", tool: Tool::Scans, arguments, figures: grid(&rows, &columns) }
+}
+
+fn cold_reads(scale: Scale) -> Benchmark {
+    let figures = list(&[
+        ("Gets, one client", "single", SPEEDUP),
+        ("Gets, 32 clients", "concurrent", SPEEDUP),
+        ("Gets of 50 keys, one client", "batch", SPEEDUP),
+        ("Half gets and half updates, 32 clients", "mixed", SPEEDUP),
+    ]);
+    let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(800_000, 10_000));
+    Benchmark { name: "cold-reads", tool: Tool::Disk, arguments, figures }
 }
 
 fn etcd(scale: Scale) -> Benchmark {
@@ -323,6 +331,7 @@ impl Tool {
             Tool::Chaos => "chaos",
             Tool::Python => "tests/clients/python_bench.py",
             Tool::Scans => "tests/clients/scan_bench.py",
+            Tool::Disk => "tests/clients/disk_bench.py",
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Generates the tables of the README and the manual from the recorded results.
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
-//! `NAMES` lists benchmarks with the same columns. A suffix `, columns PREFIX` selects some columns.
+//! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`].
 
 use std::{fs, path::Path};
 
@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 
 use super::{
     RESULTS,
-    catalog::{self, Scale},
+    catalog::{self, Benchmark, Figure, Scale},
     results::{Record, Results},
 };
 
@@ -18,6 +18,12 @@ pub(super) const PAGES: [&str; 3] =
 
 const START: &str = "<!-- figures: ";
 const END: &str = "<!-- end of figures -->";
+
+/// The README's table: each peer, with the benchmark and the column that compare throughput with it.
+const HEADLINES: [(&str, &str, Option<&str>); 2] = [
+    ("etcd, in memory", "etcd", Some("Throughput, 1 region")),
+    ("PostgreSQL, on a slow disk", "cold-reads", None),
+];
 
 /// Returns each page whose tables differ from the results, with its correct text.
 pub(super) fn outdated(root: &Path) -> anyhow::Result<Vec<(&'static str, String)>> {
@@ -40,34 +46,28 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
     for block in blocks.split(START) {
         let (names, rest) = block.split_once(" -->").context("a table's marker is not closed")?;
         let (_, tail) = rest.split_once(END).with_context(|| format!("{names} lacks {END}"))?;
-        text += &format!("{START}{names} -->\n\n{}\n{END}{tail}", table(names, results)?);
+        let table = if names == "headlines" { headlines(results)? } else { table(names, results)? };
+        text += &format!("{START}{names} -->\n\n{table}\n{END}{tail}");
     }
     Ok(text)
 }
 
 /// Returns the table that a marker selects, followed by the method of each benchmark.
-fn table(selection: &str, results: &Results) -> anyhow::Result<String> {
-    let (names, prefix) = selection.split_once(", columns ").unwrap_or((selection, ""));
-    let benchmarks = catalog::all(Scale::Full);
+fn table(names: &str, results: &Results) -> anyhow::Result<String> {
     let mut header = Vec::new();
     let mut body = String::new();
     let mut methods = String::new();
 
     for name in names.split(' ') {
-        let benchmark = benchmarks.iter().find(|benchmark| benchmark.name == name);
-        let benchmark = benchmark.with_context(|| format!("no benchmark is called {name}"))?;
         let record = results.get(name)?;
-
-        let mut figures = Vec::from_iter(&benchmark.figures);
-        figures.retain(|figure| figure.column.unwrap_or_default().starts_with(prefix));
-        for row in figures.chunk_by(|a, b| a.row == b.row) {
+        for row in find(name)?.figures.chunk_by(|a, b| a.row == b.row) {
             let columns: Vec<_> = row.iter().map(|it| it.column.unwrap_or("Result")).collect();
             ensure!(header.is_empty() || header == columns, "{names} have different columns");
             header = columns;
 
             body += &format!("| {} |", row[0].row);
             for figure in row {
-                body += &format!(" {}{} |", number(record.value(figure)?), figure.unit.suffix);
+                body += &format!(" {} |", cell(record, figure)?);
             }
             body += "\n";
         }
@@ -79,6 +79,27 @@ fn table(selection: &str, results: &Results) -> anyhow::Result<String> {
 
     let rule = "---|".repeat(header.len() + 1);
     Ok(format!("| Measurement | {} |\n|{rule}\n{body}\n{methods}", header.join(" | ")))
+}
+
+fn headlines(results: &Results) -> anyhow::Result<String> {
+    let mut table = "| Beside | Workload | Throughput |\n|---|---|---|\n".to_owned();
+    for (mut peer, name, column) in HEADLINES {
+        for figure in find(name)?.figures.iter().filter(|figure| figure.column == column) {
+            table +=
+                &format!("| {peer} | {} | {} |\n", figure.row, cell(results.get(name)?, figure)?);
+            peer = "";
+        }
+    }
+    Ok(table)
+}
+
+fn find(name: &str) -> anyhow::Result<Benchmark> {
+    let found = catalog::all(Scale::Full).into_iter().find(|benchmark| benchmark.name == name);
+    found.with_context(|| format!("no benchmark is called {name}"))
+}
+
+fn cell(record: &Record, figure: &Figure) -> anyhow::Result<String> {
+    Ok(number(record.value(figure)?) + figure.unit.suffix)
 }
 
 /// Formats a value with few decimals, because further digits would be noise.

@@ -72,6 +72,10 @@ impl Tools<'_> {
                 command = with_timeout(TIMEOUT, venv(&cache("clients")?, PYTHON_BASELINE)?);
                 command.env("PYTHONPATH", self.python_path()?).arg(tool.name()).arg(tinykv);
             }
+            Tool::Disk => {
+                command = with_timeout(TIMEOUT, venv(&cache("clients")?, "mfusepy==3.2.0")?);
+                command.arg(tool.name()).arg(tinykv);
+            }
             Tool::Scans => {
                 let tidb =
                     env::var_os(tidb::SERVER).context("set TIDB to the path of tidb-server")?;
@@ -124,7 +128,7 @@ pub(super) fn parse(benchmark: &Benchmark, output: &str) -> anyhow::Result<Value
             ensure!(report["failures"] == 0, "{} requests or stores failed", report["failures"]);
             &report["figures"]
         }
-        Tool::GoBench | Tool::Python | Tool::Scans => &report["figures"],
+        Tool::GoBench | Tool::Python | Tool::Scans | Tool::Disk => &report["figures"],
         Tool::Chaos => &report,
     };
 

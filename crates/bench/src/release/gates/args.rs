@@ -67,8 +67,6 @@ pub(crate) enum Stage {
     Fairness,
     /// Put performance with 2 ms added to every fsync, relative to the normal disk.
     SlowDisk,
-    /// Keys read per disk latency, on a simulated disk with data that is not in memory.
-    ColdReads,
     /// Disk writes of a cluster without clients.
     IdleWrites,
     /// Throughput with TLS relative to plaintext.
