@@ -1,3 +1,5 @@
+//! Tests the tallies of keys and clients.
+
 use store_control::admission::Kind;
 use types::TimeStamp;
 
