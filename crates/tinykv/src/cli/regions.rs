@@ -200,11 +200,11 @@ fn show(
             bound(&info.region.range.end, layout, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
-            state.text(format).to_owned(),
         ];
         if format == Format::Table {
             row.push(sizes.get(&info.region.id.0).map_or("-".to_owned(), |it| output::bytes(*it)));
         }
+        row.push(state.text(format).to_owned());
         for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
             let [queries, bytes] =
                 ["queries", "bytes"].map(|unit| rate[unit].as_u64().unwrap_or(0));
@@ -238,8 +238,8 @@ fn show(
                 ("END KEY", Align::Left),
                 ("LEADER", Align::Left),
                 ("STORES", Align::Left),
-                ("STATE", Align::Left),
                 ("SIZE", Align::Right),
+                ("STATE", Align::Left),
             ];
             if traffic.is_some() {
                 let rates = ["READS/S", "READ BYTES/S", "WRITES/S", "WRITTEN BYTES/S"];

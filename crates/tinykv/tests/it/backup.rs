@@ -184,7 +184,7 @@ async fn raw_restore_preserves_column_families_and_ttls() {
     assert_eq!(take_backup(&client, &repository).await.unwrap().pairs, 53);
     let (_cluster, restored) = cluster(ApiMode::V2).await;
     let summary = restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(summary, RestoreSummary { written: 53, ..RestoreSummary::default() });
+    assert_eq!(summary, RestoreSummary { read: 53, written: 53, ..RestoreSummary::default() });
 
     let sums =
         (raw.checksum(KeyRange::all()).await, restored.raw().checksum(KeyRange::all()).await);
@@ -629,7 +629,7 @@ async fn restore_keeps_existing_data_unless_overwriting() {
     let repository = local_repository(dir.path());
     take_backup(&client, &repository).await.unwrap();
     let unchanged = restore_newest(&client, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(unchanged, RestoreSummary::default());
+    assert_eq!(unchanged, RestoreSummary { read: 20, ..RestoreSummary::default() });
 
     let other = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     put_all(&client, &[other("a", "new"), other("key/0007", "changed"), other("z", "new")]).await;
@@ -648,7 +648,10 @@ async fn restore_keeps_existing_data_unless_overwriting() {
     let options =
         RestoreOptions { on_conflict: OnConflict::Overwrite, ..RestoreOptions::default() };
     let summary = restore_newest(&client, &repository, options).await.unwrap();
-    assert_eq!(summary, RestoreSummary { written: 1, removed: 12, ..RestoreSummary::default() });
+    assert_eq!(
+        summary,
+        RestoreSummary { read: 20, written: 1, removed: 12, ..RestoreSummary::default() }
+    );
     assert_eq!(scan_all(&client).await, before);
 }
 

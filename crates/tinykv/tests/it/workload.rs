@@ -177,7 +177,7 @@ async fn status_notes_an_old_lock_and_the_last_backup() {
     let notes = ["tinykv locks", "the last backup completed"];
     let status = async || run(&test.cluster, &["status", "-o", "table"], b"").1;
     eventually("both notes appear", status, |text| notes.iter().all(|it| text.contains(it))).await;
-    page_with(&test.cluster.endpoints()[0], "/", &notes).await;
+    page_with(&test.cluster.endpoints()[0], "", &notes).await;
     assert!(run(&test.cluster, &["doctor"], b"").1.contains(notes[1]));
 }
 
