@@ -107,8 +107,7 @@ pub struct StoreConfig {
     /// The number of ticks after which a hibernated follower wakes to check that its leader still
     /// exists.
     pub hibernate_recheck_ticks: u64,
-    /// The maximum number of vote requests to buffer for regions that do not exist on this store
-    /// yet because their split has not been applied.
+    /// The maximum number of vote requests to buffer for peers that cannot handle them yet.
     pub early_votes_max: usize,
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.

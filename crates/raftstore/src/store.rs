@@ -106,8 +106,8 @@ pub struct Store<A> {
     rng: runtime::Rng,
     /// Peers with an unpersisted Ready.
     unpersisted: Worklist,
-    /// Vote requests for regions that a pending split will create here.
-    pub(crate) early_votes: VecDeque<StoreMessage>,
+    /// Vote requests that wait for a pending split, or for the end of a new peer's promise.
+    early_votes: VecDeque<StoreMessage>,
     pub(crate) force_leaders: BTreeMap<RegionId, PendingForceLeader>,
     /// Actions that wait for the next engine sync.
     pub(crate) after_sync: Vec<AfterSync>,
@@ -384,7 +384,7 @@ impl<A> Store<A> {
         let due = self.tick_peers();
 
         for region_id in due.leaderless {
-            self.check_stale(region_id);
+            self.check_stale(region_id)?;
         }
 
         let cx = &mut self.cx;

@@ -4,7 +4,7 @@
 //! `store/placement/split_checker.rs` decides when to split, and the scheduler allocates the new
 //! IDs.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use types::{
     KeyRange, Peer as Member, PeerId, Region, RegionEpoch, RegionId, TimeStamp,
@@ -216,10 +216,7 @@ impl<A> Store<A> {
         self.record_event(region, local_peer.id, RegionEventKind::CreatedBySplit { parent });
 
         // Deliver the vote requests of peers on stores that applied the split earlier.
-        let (for_child, other): (VecDeque<_>, VecDeque<_>) =
-            self.early_votes.drain(..).partition(|message| message.region_id == region.id);
-        self.early_votes = other;
-        for message in for_child {
+        for message in self.take_early_votes(region.id) {
             sometimes!("store: buffered vote request is delivered to a split child");
             self.on_message(message)?;
         }

@@ -9,7 +9,7 @@
 //! members skipped the split by installing a snapshot of the parent. The vote stays in the Raft
 //! log, so that the region's next peer on this store honours it.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use raft::{Message, MessageBody as RaftBody};
 use types::{
@@ -303,12 +303,17 @@ impl<A> Store<A> {
             return Ok(false);
         }
         let region = Arc::new(Region { id: region_id, ..Region::default() });
-        self.create_peer(message.to.id, region, ApplyState::default())?;
+        let peer = self.create_peer(message.to.id, region, ApplyState::default())?;
+
+        // The peer ignores the request, because its predecessor may have promised not to vote. It
+        // could expire before a slow candidate asks again, and so could each of its successors.
+        if peer.node.has_promised_not_to_vote() {
+            self.buffer_early_vote(message);
+        }
         Ok(true)
     }
 
-    /// Buffers a vote request for a region that a pending split will create. Other messages are
-    /// dropped.
+    /// Buffers a vote request that no peer can handle yet. Other messages are dropped.
     fn buffer_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
@@ -318,6 +323,14 @@ impl<A> Store<A> {
             sometimes!("store: early vote request is buffered");
             self.early_votes.push_back(message.clone());
         }
+    }
+
+    /// Removes and returns the buffered vote requests for a region.
+    pub(crate) fn take_early_votes(&mut self, region_id: RegionId) -> VecDeque<StoreMessage> {
+        let (taken, others) =
+            self.early_votes.drain(..).partition(|message| message.region_id == region_id);
+        self.early_votes = others;
+        taken
     }
 
     /// Returns whether the peer `to` may install a snapshot. If so, reserves the snapshot's range.
@@ -436,18 +449,26 @@ impl<A> Store<A> {
 
     /// Asks the region's other members whether the local peer was removed. Also asks the scheduler,
     /// in case none of those members exist any more.
-    pub(super) fn check_stale(&mut self, region_id: RegionId) {
+    pub(super) fn check_stale(&mut self, region_id: RegionId) -> Result<()> {
         if mutant!("stale_peer_check_is_skipped") {
-            return;
+            return Ok(());
         }
-        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return };
+
+        // The promise of a new peer has expired by now.
+        if self.cx.peers.get(&region_id).is_some_and(|peer| peer.lifecycle.is_uninitialized()) {
+            for message in self.take_early_votes(region_id) {
+                self.on_raft(message)?;
+            }
+        }
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
 
         // No replica can respond for a region that a merge has absorbed, and an uninitialized peer
         // does not know its keys. The peer has no data, and the next message would recreate it.
         let was_unheard = std::mem::replace(&mut peer.is_unheard, true);
         if was_unheard && peer.lifecycle.is_uninitialized() && !peer.has_unpersisted_ready() {
             sometimes!("store: uninitialized peer expires");
-            return self.destroy(region_id);
+            self.destroy(region_id);
+            return Ok(());
         }
 
         sometimes!("store: leaderless peer checks whether it is stale");
@@ -457,6 +478,7 @@ impl<A> Store<A> {
         }
         let start_key = peer.region.range.start.clone();
         self.cx.out.push(Output::FetchRegion { region_id, start_key });
+        Ok(())
     }
 
     /// Notifies the sender if the local peer knows that the sender was removed.

@@ -1,6 +1,8 @@
 //! Tests for replication, reads, splits, conf changes and crash recovery on the deterministic test
 //! cluster.
 
+use std::{cell::Cell, rc::Rc};
+
 use crate::common::{
     config, converge, member, must_change_region, must_get, must_put, random_steps_until, ticks,
 };
@@ -493,9 +495,12 @@ fn store_fails_to_open_if_engine_lost_entries() {
 
 /// Injects a Raft heartbeat for the peer `to`, as if a leader on another store had sent it.
 fn inject_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
+    inject(cluster, region, to, 90, raft::MessageBody::Heartbeat { commit: 0, round: 1 });
+}
+
+fn inject(cluster: &mut Cluster, region: &Region, to: Peer, term: u64, body: raft::MessageBody) {
     let from = *region.peers.iter().find(|peer| peer.store_id != to.store_id).unwrap();
-    let body = raft::MessageBody::Heartbeat { commit: 0, round: 1 };
-    let message = raft::Message { from: from.id.0, to: to.id.0, term: 90, body };
+    let message = raft::Message { from: from.id.0, to: to.id.0, term, body };
     let body = MessageBody::Raft { message, range: region.range.clone() };
     let message = StoreMessage {
         region_id: region.id,
@@ -507,6 +512,44 @@ fn inject_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
     };
     let store = &mut cluster.nodes.get_mut(&to.store_id).unwrap().store;
     store.step(Input::Message(Box::new(message))).unwrap();
+}
+
+/// A candidate with a long election timeout may not repeat its request before the peer expires.
+#[test]
+fn recreated_peer_grants_a_single_pre_vote_after_its_promise() {
+    let mut config = config();
+    config.core.read_mode = raft::ReadMode::Lease { ticks: 7, drift_percent: 0 };
+    let mut cluster = Cluster::new(11, 3, 2, config);
+    must_put(&mut cluster, "a", "1");
+    let (_, region) = cluster.leader_of(b"a").unwrap();
+
+    let voter = member(33, 3, PeerRole::Voter);
+    let is_granted = Rc::new(Cell::new(false));
+    let flag = is_granted.clone();
+    cluster.add_filter(move |message, _| {
+        if let MessageBody::Raft { message, .. } = &message.body
+            && message.from == voter.id.0
+            && message.body == (raft::MessageBody::PreVoteResponse { granted: true })
+        {
+            flag.set(true);
+        }
+        message.from == voter
+    });
+
+    // The first peer leaves its term in the log.
+    let has_expired =
+        |cluster: &mut Cluster| cluster.nodes[&StoreId(3)].store.raft_status(region.id).is_none();
+    inject_heartbeat(&mut cluster, &region, voter);
+    cluster.run_until(200, "the first peer expires", has_expired);
+
+    let body =
+        raft::MessageBody::PreVote { last_index: 9, last_term: 9, commit: 0, commit_term: 0 };
+    inject(&mut cluster, &region, voter, 91, body);
+    ticks(&mut cluster, 7);
+    assert!(!is_granted.get(), "the peer should keep the promise of its predecessor");
+
+    cluster.run_until(200, "the peer grants the pre-vote", |_| is_granted.get());
+    cluster.run_until(200, "the second peer expires", has_expired);
 }
 
 #[test]
