@@ -468,6 +468,10 @@ impl KvService {
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
     ) -> CheckTxnStatusResponse {
+        if let Some(response) = status::check_invalid_primary(&request) {
+            return response;
+        }
+
         let context = context(request.context.as_ref());
         let command = CheckTxnStatus {
             primary: request.primary_key,

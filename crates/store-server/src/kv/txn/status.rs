@@ -5,10 +5,10 @@
 //! use an unverified client timestamp for `now`.
 
 use proto::kvrpcpb::{
-    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op,
-    PessimisticRollbackRequest, ResolveLockRequest,
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, KeyError,
+    LockInfo, Op, PessimisticRollbackRequest, ResolveLockRequest, TxnNotFound,
 };
-use types::{Bytes, TimeStamp};
+use types::{Bytes, TimeStamp, limits::KEY_BYTES_MAX};
 
 use super::peers::Failure;
 use crate::kv::KvService;
@@ -75,6 +75,30 @@ fn status_request(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnS
         resolving_pessimistic_lock: true,
         ..CheckTxnStatusRequest::default()
     }
+}
+
+/// Responds to a status check of a primary key that is empty or too long.
+///
+/// Another region may have accepted locks that name this primary. An error would leave them in
+/// place forever. No prewrite can lock the key, so a rollback needs no record.
+pub(super) fn check_invalid_primary(
+    request: &CheckTxnStatusRequest,
+) -> Option<CheckTxnStatusResponse> {
+    if (1..=KEY_BYTES_MAX).contains(&request.primary_key.len()) {
+        return None;
+    }
+
+    let mut response = CheckTxnStatusResponse::default();
+    if !request.rollback_if_not_exist {
+        let primary_key = request.primary_key.clone();
+        let txn_not_found = Some(TxnNotFound { start_ts: request.lock_ts, primary_key });
+        response.error = Some(Box::new(KeyError { txn_not_found, ..KeyError::default() }));
+    } else if request.resolving_pessimistic_lock {
+        response.set_action(Action::LockNotExistDoNothing);
+    } else {
+        response.set_action(Action::LockNotExistRollback);
+    }
+    Some(response)
 }
 
 impl KvService {
