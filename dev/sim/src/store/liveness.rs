@@ -147,9 +147,6 @@ impl Liveness {
         }
         if fault.is_harmless() {
             world.harness.health.on_repaired(Duration::from_micros(now));
-        } else {
-            // The cluster has just recovered, although the canary may not have noticed yet.
-            world.harness.health.on_fault(Duration::from_micros(now), |_| true);
         }
         for &machine in &liveness.sick {
             world.make_sick(machine, fault, &mut liveness.rng);

@@ -352,6 +352,19 @@ impl Cluster {
         rules.check(&self.world)
     }
 
+    /// Returns the machines that serve the canary's target. No other target has an outage.
+    fn machines_serving_suspect(&self) -> Vec<MachineId> {
+        let Some(suspect) = self.clients.suspect else { return Vec::new() };
+        self.world.machines_serving(&self.clients.names()[suspect.key])
+    }
+
+    /// Tells the health checker that a new fault affects the canary's target.
+    fn record_fault_at_suspect(&mut self) {
+        let suspect = self.clients.suspect;
+        let now = std::time::Duration::from_micros(self.world.now());
+        self.world.harness.health.on_fault(now, |&target| Some(target) == suspect);
+    }
+
     fn run_nemesis(&mut self, nemesis_action: NemesisAction) {
         let wipes =
             matches!(nemesis_action, NemesisAction::Inject(kind) if kind.destroys_replica());
@@ -367,13 +380,11 @@ impl Cluster {
             schedulers: self.world.harness.schedulers(),
         };
 
-        // Only the canary's target has an outage. Find its replicas before a crash hides them.
-        let suspect = self.clients.suspect;
-        let serving = suspect.map(|it| self.world.machines_serving(&self.clients.names()[it.key]));
+        // Find the replicas before a crash hides them.
+        let serving = self.machines_serving_suspect();
         let follow_up = self.nemesis.act(&mut self.world, &view, nemesis_action);
-        if serving.iter().flatten().any(|machine| self.nemesis.victims().contains(machine)) {
-            let now = std::time::Duration::from_micros(self.world.now());
-            self.world.harness.health.on_fault(now, |&target| Some(target) == suspect);
+        if serving.iter().any(|machine| self.nemesis.victims().contains(machine)) {
+            self.record_fault_at_suspect();
         }
 
         match follow_up {

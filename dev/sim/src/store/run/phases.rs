@@ -177,6 +177,10 @@ impl Cluster {
 
     /// Takes a machine out of service by crashing it, isolating it or stalling its disk.
     fn take_down(&mut self, machine: MachineId) {
+        if self.machines_serving_suspect().contains(&machine) {
+            self.record_fault_at_suspect();
+        }
+
         self.dead.insert(machine);
         match self.rng.range(0..3) {
             0 => self.world.crash(machine),
