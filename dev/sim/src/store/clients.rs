@@ -470,16 +470,29 @@ impl Clients {
         }
     }
 
+    /// Returns whether `error` gives a newer region for the request's key.
+    fn is_rerouted(&self, pending: &Pending, error: &RegionError) -> bool {
+        let RegionError::EpochNotMatch { regions } = error else { return false };
+        regions.iter().any(|region| {
+            region.epoch.version > pending.region.epoch.version
+                && region.range.contains(&self.names[pending.target.key])
+        })
+    }
+
     /// Handles a response.
     pub(super) fn on_response(&mut self, world: &mut World, token: Token, outcome: &Outcome) {
         let Some(pending) = self.pending.remove(&token) else { return };
         let end = self.next_time();
         let client_index = pending.client_index;
         self.record(world, &pending, outcome, end);
-        if matches!(outcome, Outcome::Error(_) | Outcome::Undelivered) {
-            self.on_failure(world, client_index, pending.target, pending.sent_at);
-        } else {
-            self.on_success(world, &pending);
+        match outcome {
+            // A split outdated the canary's route while it slept. Its next request decides.
+            Outcome::Error(error)
+                if client_index == CANARY && self.is_rerouted(&pending, error) => {}
+            Outcome::Error(_) | Outcome::Undelivered => {
+                self.on_failure(world, client_index, pending.target, pending.sent_at);
+            }
+            _ => self.on_success(world, &pending),
         }
 
         if let Outcome::Error(error) = outcome {
