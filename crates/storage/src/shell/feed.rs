@@ -13,7 +13,7 @@ use txn::{KeyError, Read, history};
 use types::{
     ApiMode, KeyMode, KeyRange, Region, TimeStamp,
     changes::{Outcome, Poll, Position, Request},
-    marks::{mutant, pause},
+    marks::mutant,
     sync::Mutex,
 };
 
@@ -66,7 +66,6 @@ impl Storage {
         let mut outcomes = Vec::new();
         for poll in &request.polls {
             let view = self.change_view(request.key_mode, poll).await;
-            pause!("before a change feed reads its page");
             outcomes.push(view.and_then(|view| view.read(poll, &mut budget)));
         }
         outcomes

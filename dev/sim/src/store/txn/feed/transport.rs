@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use client::request::{Failure, StoreError};
+use futures_util::future::join_all;
 use storage::{ChangeBudget, Storage};
 use types::{
     StoreId,
     changes::{Check, CheckKind, Checked, Outcome, Request},
+    marks::pause,
 };
 
 use crate::{
@@ -122,13 +124,18 @@ pub(in crate::store) async fn serve_feed(storage: Storage, port: TxnPort, call: 
             return reply.send(serve_check(&storage, &port, check).await);
         }
     };
-    let Some(stall) = stall else { return reply.send(storage.changes(&request).await) };
+
+    // Like the RPC, take all snapshots concurrently. Each one may need a round trip to a quorum.
+    let views = request.polls.iter().map(|poll| storage.change_view(request.key_mode, poll));
+    let views = join_all(views).await;
+    if let Some(stall) = stall {
+        port.sleep(stall).await;
+    }
 
     let mut budget = ChangeBudget::new(&request);
     let mut outcomes = Vec::new();
-    for poll in &request.polls {
-        let view = storage.change_view(request.key_mode, poll).await;
-        port.sleep(stall).await;
+    for (poll, view) in request.polls.iter().zip(views) {
+        pause!("before a change feed reads its page");
         outcomes.push(view.and_then(|view| view.read(poll, &mut budget)));
     }
     reply.send(outcomes);
