@@ -12,7 +12,7 @@ use raftstore::state;
 use txn::{KeyError, Read, history};
 use types::{
     ApiMode, KeyMode, KeyRange, Region, TimeStamp,
-    changes::{Outcome, Poll, Position, Request},
+    changes::{Outcome, Poll, Position},
     marks::mutant,
     sync::Mutex,
 };
@@ -60,17 +60,6 @@ struct Source {
 }
 
 impl Storage {
-    /// Serves the polls of `request` one after another, on the calling thread.
-    pub async fn changes(&self, request: &Request) -> Vec<Result<Outcome>> {
-        let mut budget = ChangeBudget::new(request);
-        let mut outcomes = Vec::new();
-        for poll in &request.polls {
-            let view = self.change_view(request.key_mode, poll).await;
-            outcomes.push(view.and_then(|view| view.read(poll, &mut budget)));
-        }
-        outcomes
-    }
-
     /// Takes the snapshot for `poll`.
     ///
     /// # Errors

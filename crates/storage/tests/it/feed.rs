@@ -47,7 +47,7 @@ fn request(store: &Store, since: u64, until: u64, position: Option<Position>) ->
 }
 
 fn send(store: &Store, request: &Request) -> storage::Result<Outcome> {
-    store.release_and_wait(store.storage.changes(request)).remove(0)
+    store.changes(request).remove(0)
 }
 
 fn page(store: &Store, request: &Request) -> Page {
@@ -134,7 +134,7 @@ fn large_transaction_is_scanned_in_pages_and_defers_other_polls() {
     assert_eq!(page(&store, &request).next_key, Some(bytes("c")));
 
     request.polls.push(request.polls[0].clone());
-    let outcomes = store.release_and_wait(store.storage.changes(&request));
+    let outcomes = store.changes(&request);
     assert!(matches!(outcomes[1], Ok(Outcome::Deferred)));
 
     request.may_scan = false;

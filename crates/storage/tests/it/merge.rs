@@ -111,7 +111,7 @@ fn feed_position_outlives_a_split_and_a_merge() {
             limits: Limits::default(),
             polls: vec![poll],
         };
-        match store.release_and_wait(store.storage.changes(&request)).remove(0) {
+        match store.changes(&request).remove(0) {
             Ok(Outcome::Page(page)) => page,
             other => panic!("expected a page, got {other:?}"),
         }

@@ -29,12 +29,15 @@ use runtime::{
     sim::{SimClock, SimFs},
 };
 use storage::{
-    Error, KvPair, RawScan, Replication, Result, Storage, StorageOptions, StoreIdent, View,
-    identity,
+    ChangeBudget, Error, KvPair, RawScan, Replication, Result, Storage, StorageOptions, StoreIdent,
+    View, identity,
 };
 use types::{
     ApiMode, ApiVersion, Bytes, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch,
-    RegionId, RequestContext, StoreId, key, sync::Mutex,
+    RegionId, RequestContext, StoreId,
+    changes::{Outcome, Request},
+    key,
+    sync::Mutex,
 };
 
 /// The wall clock time at the start of every test, in Unix seconds.
@@ -175,6 +178,16 @@ impl Store {
             Poll::Ready(output) => output,
             Poll::Pending => block_on(future),
         }
+    }
+
+    /// Serves the polls of a change feed request one after another.
+    pub(crate) fn changes(&self, request: &Request) -> Vec<Result<Outcome>> {
+        let mut budget = ChangeBudget::new(request);
+        let serve = |poll| {
+            let view = self.release_and_wait(self.storage.change_view(request.key_mode, poll))?;
+            view.read(poll, &mut budget)
+        };
+        request.polls.iter().map(serve).collect()
     }
 
     /// Sets a key in the `default` column family.
