@@ -154,13 +154,11 @@ impl<'a> Checker<'a> {
 
         // The learner may have been meant to replace a voter in another zone.
         let others = fit.without(store);
-        let is_better = |(to, after): (StoreId, Fit<'_>)| {
-            after.overlap < fit.overlap
-                && after.quality() > fit.quality()
-                && self.view.is_target_soon(to)
+        let is_better = |(_, after): (StoreId, Fit<'_>)| {
+            after.overlap < fit.overlap && after.quality() > fit.quality()
         };
         if fit.overlap.violations > others.overlap.violations
-            || self.best_target(&others).is_some_and(is_better)
+            || self.best_target(&others, Readiness::Soon).is_some_and(is_better)
         {
             return Some(("remove-learner", Change::Remove { store }));
         }
@@ -171,7 +169,7 @@ impl<'a> Checker<'a> {
 
     /// Adds a peer that fills an empty slot, or that frees another peer for it.
     fn fill_slot(&self) -> Option<Repair> {
-        let (store, after) = self.best_target(self.fit)?;
+        let (store, after) = self.best_target(self.fit, Readiness::Later)?;
         if after.role(store) == Some(RuleRole::Learner) {
             return Some(("add-rule-learner", Change::AddLearner { store }));
         }
@@ -193,8 +191,8 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns the best store for filling a slot of `fit`, and the resulting fit. Isolation comes
-    /// before readiness, so the repair may have to wait for that store.
-    fn best_target(&self, fit: &Fit<'a>) -> Option<(StoreId, Fit<'a>)> {
+    /// before readiness, so the repair may have to wait for that store, up to the readiness `latest`.
+    fn best_target(&self, fit: &Fit<'a>, latest: Readiness) -> Option<(StoreId, Fit<'a>)> {
         let Checker { view, region, .. } = *self;
         if !fit.has_empty_slot() {
             return None;
@@ -206,7 +204,11 @@ impl<'a> Checker<'a> {
         let mut best = Vec::new();
         let mut best_rank = None;
         let fills_slot = fit.slot_filter();
-        for &(store, readiness) in view.candidates().iter().filter(|it| fills_slot(it.0)) {
+        for &(store, readiness) in view.candidates() {
+            if readiness > latest || !fills_slot(store) {
+                continue;
+            }
+
             view.budget.charge(fit.policy.rules.len());
             let after = fit.with(store);
             if !view.can_hold(region, store, fit, &after) {
