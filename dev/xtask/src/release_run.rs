@@ -3,7 +3,8 @@
 //! names the suite.
 //!
 //! The run fixes every suite's length and seeds when it starts. A resumed run therefore repeats a
-//! failed suite with the seeds that failed.
+//! failed suite with the seeds that failed. The log holds the whole state of a run, so another machine
+//! can resume it.
 
 mod log;
 #[cfg(test)]
@@ -37,6 +38,9 @@ pub(crate) struct ReleaseRunArgs {
     /// Run only this suite. May be repeated.
     #[arg(long, value_name = "SUITE", value_delimiter = ',')]
     only: Vec<String>,
+    /// Run only this suite now, and leave the others for --resume. May be repeated.
+    #[arg(long, value_name = "SUITE", value_delimiter = ',')]
+    part: Vec<String>,
     /// Accept that this suite is skipped, fully or partly. May be repeated.
     #[arg(long, value_name = "SUITE", value_delimiter = ',')]
     allow_skip: Vec<String>,
@@ -76,10 +80,14 @@ fn run_with(
             !is_finished || args.repeat.iter().any(|name| name == suite.name)
         });
     }
+    let remaining = pending.len();
+    if !args.part.is_empty() {
+        pending.retain(|suite| args.part.iter().chain(&args.repeat).any(|name| name == suite.name));
+    }
 
     // Report a misspelled name or a missing prerequisite now, and not after hours.
     suites::named(&allowed)?;
-    for name in &args.repeat {
+    for name in args.part.iter().chain(&args.repeat) {
         ensure!(chosen.iter().any(|suite| suite.name == name), "this run has no suite {name}");
     }
     check_prerequisites(root, &pending, &allowed)?;
@@ -89,7 +97,7 @@ fn run_with(
     if !args.resume {
         log.append(Entry::Plan(plan.clone()))?;
     }
-    println!("{} of {} suites remain; the log is {}", pending.len(), chosen.len(), path.display());
+    println!("{remaining} of {} suites remain; the log is {}", chosen.len(), path.display());
     let log = Mutex::new(log);
     let log = || log.lock().expect("no suite runs under this lock");
     suites::schedule(&pending, |suite| {
@@ -106,10 +114,15 @@ fn run_with(
         }))
     })?;
 
-    let (summary, notes) = summarize(root, &log(), &chosen);
+    let log = log();
+    let (summary, notes) = summarize(root, &log, &chosen);
     println!("\n{summary}\n{notes}");
     summary.check_failures()?;
-    summary.check_skips(&allowed)
+    summary.check_skips(&allowed)?;
+
+    let missing = log.missing_suites()?.join(", ");
+    ensure!(missing.is_empty(), "these suites have not run: {missing}; continue with --resume");
+    Ok(())
 }
 
 /// Returns the plan of the run to resume, or a new plan.
@@ -123,10 +136,8 @@ fn choose_plan(root: &Path, args: &ReleaseRunArgs, log: &Log) -> anyhow::Result<
         return Ok(plan.clone());
     }
 
-    if let Some(last) = log.plan() {
-        let has_ended = last.suites()?.iter().all(|suite| log.records(suite).count() > 0);
-        ensure!(has_ended, "the last run was interrupted; pass --resume, or delete the log");
-    }
+    let has_ended = log.missing_suites()?.is_empty();
+    ensure!(has_ended, "the last run is incomplete; pass --resume, or delete the log");
 
     let mut plan = Plan {
         only: args.only.clone(),
@@ -171,7 +182,7 @@ fn check_prerequisites(root: &Path, suites: &[&Suite], allowed: &[String]) -> an
     summary.check_skips(allowed).inspect_err(|_| println!("{summary}"))
 }
 
-/// Returns the last outcome of each suite, and notes on the limits of that evidence.
+/// Returns the last outcome of each suite that has run, and notes on the limits of that evidence.
 fn summarize(root: &Path, log: &Log, suites: &[&Suite]) -> (Summary, String) {
     let mut summary = Summary::default();
     let mut notes = String::new();
@@ -180,8 +191,9 @@ fn summarize(root: &Path, log: &Log, suites: &[&Suite]) -> (Summary, String) {
     for suite in suites {
         let name = suite.name;
         let mut records = Vec::from_iter(log.records(suite));
-        let Record { outcome, commit, budget, prebuilt, .. } =
-            records.pop().expect("every suite has run");
+        let Some(Record { outcome, commit, budget, prebuilt, .. }) = records.pop() else {
+            continue;
+        };
         summary.push(outcome.clone());
 
         if !git::has_same_product(root, commit) {

@@ -103,6 +103,14 @@ impl Log {
         self.records.iter().filter(|record| record.outcome.suite == suite.name)
     }
 
+    /// Returns the names of the last run's suites that have no record.
+    pub(super) fn missing_suites(&self) -> anyhow::Result<Vec<&'static str>> {
+        let Some(plan) = &self.plan else { return Ok(Vec::new()) };
+        let mut suites = plan.suites()?;
+        suites.retain(|suite| self.records(suite).next().is_none());
+        Ok(suites.iter().map(|suite| suite.name).collect())
+    }
+
     fn apply(&mut self, entry: Entry) {
         match entry {
             Entry::Plan(plan) => {

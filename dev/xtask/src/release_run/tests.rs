@@ -74,6 +74,22 @@ fn killed_run_resumes_after_its_last_complete_line() {
 }
 
 #[test]
+fn run_in_parts_succeeds_only_when_every_suite_has_run() {
+    let checkout = Checkout::new();
+    let part = |suite: &str, args| ReleaseRunArgs { part: vec![suite.into()], ..args };
+
+    // The clone lacks the history that `upgrade` needs, which must not hold up another part.
+    let first = checkout.run(&part("large", only("fmt upgrade large")), "");
+    assert_eq!(first, "large, these suites have not run: fmt, upgrade; continue with --resume");
+    assert_eq!(checkout.run(&part("sim", resume()), ""), "this run has no suite sim");
+    assert!(checkout.run(&part("large", resume()), "").starts_with("these suites have not run"));
+    assert!(checkout.run(&part("fmt", resume()), "").starts_with("fmt, these suites"));
+
+    let last = ReleaseRunArgs { allow_skip: vec!["upgrade".into()], ..resume() };
+    assert_eq!(checkout.run(&last, ""), "upgrade");
+}
+
+#[test]
 fn summary_names_earlier_failures_and_results_of_older_code() {
     let checkout = Checkout::new();
     assert_eq!(checkout.run(&only("fmt kill"), "fmt"), "fmt, kill, failed suites: fmt");
