@@ -23,7 +23,7 @@ use clap::{Args, builder::PossibleValuesParser};
 
 use self::{
     catalog::{Benchmark, Scale},
-    results::Results,
+    results::{Results, Values},
     tools::Tools,
 };
 use crate::{
@@ -90,24 +90,54 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
 }
 
 /// Runs all benchmarks. Fails if a figure is missing, or is worse than its recorded value by more
-/// than its tolerance. Records the figures only if all pass, so that a retry meets the same gates.
+/// than its tolerance.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
     let commit = measured_commit(root)?;
-    let mut results = Results::read(&root.join(RESULTS))?;
     let tools = Tools { root, prebuilt: None };
     let benchmarks = catalog::all(Scale::Full);
-    for_each(&benchmarks, |benchmark| {
-        let runs = results.check(benchmark, || tools.measure(benchmark))?;
-        results.record(benchmark, commit.clone(), &runs)
-    })?;
+    let progress = programs::target_dir(root)?.join("passed-benchmarks.json");
 
-    git::check_unchanged(root, &commit)?;
-    results.write(&root.join(RESULTS))?;
+    check_all(root, &commit, &benchmarks, &progress, |benchmark| tools.measure(benchmark))?;
     write_pages(root)?;
     Ok(Executed::new(
         benchmarks.len() as u64,
         format!("benchmarks without a regression, recorded in {RESULTS}"),
     ))
+}
+
+/// Compares each benchmark with its record. Replaces the records only if all pass, so that a retry
+/// meets the same gates.
+///
+/// Until then, the file `progress` keeps the benchmarks that have passed. A retry skips those, unless
+/// the product or their command has changed.
+fn check_all(
+    root: &Path,
+    commit: &str,
+    benchmarks: &[Benchmark],
+    progress: &Path,
+    mut measure: impl FnMut(&Benchmark) -> anyhow::Result<Values>,
+) -> anyhow::Result<()> {
+    let mut results = Results::read(&root.join(RESULTS))?;
+    let mut passed = if progress.exists() { Results::read(progress)? } else { Results::default() };
+
+    for_each(benchmarks, |benchmark| {
+        if let Ok(record) = passed.get(benchmark.name)
+            && record.command == benchmark.command()
+            && git::has_same_product(root, &record.commit)
+        {
+            println!("passed in an earlier attempt at {}", record.commit);
+            return Ok(());
+        }
+
+        let runs = results.check(benchmark, || measure(benchmark))?;
+        git::check_unchanged(root, commit)?;
+        passed.record(benchmark, commit.to_owned(), &runs)?;
+        passed.write(progress)
+    })?;
+
+    results.update(passed);
+    results.write(&root.join(RESULTS))?;
+    fs::remove_file(progress).with_context(|| format!("cannot remove {}", progress.display()))
 }
 
 /// Returns a message for each page whose tables differ from the recorded results.

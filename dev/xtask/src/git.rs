@@ -45,3 +45,15 @@ pub(crate) fn has_same_product(root: &Path, commit: &str) -> bool {
     let tests = [":!*/tests/*", ":!*/tests.rs"];
     git(root, &[&["diff", "--quiet", commit, "--"], &product[..], &tests].concat()).is_ok()
 }
+
+/// Commits a new file in a test's repository.
+#[cfg(test)]
+pub(crate) fn commit_file(root: &Path, file: &str) {
+    let path = root.join(file);
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(path, file).unwrap();
+
+    git(root, &["add", file]).unwrap();
+    let commit = "-c user.name=test -c user.email=test@localhost commit --no-gpg-sign -nm test";
+    git(root, &Vec::from_iter(commit.split(' '))).unwrap();
+}

@@ -99,6 +99,15 @@ impl Results {
         Ok(())
     }
 
+    /// Replaces each record for which `newer` has one.
+    pub(super) fn update(&mut self, mut newer: Results) {
+        for (name, record) in &mut self.0 {
+            if let Some(replacement) = newer.0.remove(name) {
+                *record = replacement;
+            }
+        }
+    }
+
     pub(super) fn get(&self, benchmark: &str) -> anyhow::Result<&Record> {
         self.0.get(benchmark).with_context(|| {
             format!("{benchmark} has no record; run `cargo xtask figures {benchmark}`")

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{results::Values, *};
+use super::*;
 
 fn benchmark(name: &str) -> Benchmark {
     catalog::all(Scale::Full).into_iter().find(|benchmark| benchmark.name == name).unwrap()
@@ -86,6 +86,43 @@ fn confirmed_regression_or_missing_result_fails() {
     assert!(!passes(&results, &[values(1.0, 1.3), values(1.0, 1.3)]));
     assert!(!passes(&results, &[Values::new()]));
     assert!(!passes(&Results::default(), &[values(1.0, 1.0)]));
+}
+
+#[test]
+fn retry_measures_only_what_has_not_passed_with_this_product() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    git::git(root, &["init"]).unwrap();
+    git::commit_file(root, "crates/a/src/lib.rs");
+
+    let benchmarks = ["a", "b"].map(|name| Benchmark { name, ..benchmark("serializable") });
+    let mut results = Results::default();
+    for benchmark in &benchmarks {
+        results.record(benchmark, "abc".into(), &[values(1.0, 1.0)]).unwrap();
+    }
+    fs::create_dir_all(root.join("docs/reference")).unwrap();
+    results.write(&root.join(RESULTS)).unwrap();
+
+    // Returns the measured benchmarks, and the published throughput of the first one.
+    let attempt = |regressed: &str| {
+        let commit = git::clean_commit(root).unwrap();
+        let mut measured = String::new();
+        let result = check_all(root, &commit, &benchmarks, &root.join("progress"), |benchmark| {
+            measured += benchmark.name;
+            Ok(values(if benchmark.name == regressed { 0.1 } else { 0.9 }, 1.0))
+        });
+        assert_eq!(result.is_ok(), regressed.is_empty());
+
+        let results = Results::read(&root.join(RESULTS)).unwrap();
+        (measured, results.get("a").unwrap().value(&benchmarks[0].figures[0]).unwrap())
+    };
+
+    assert_eq!(attempt("b"), ("abb".into(), 1.0));
+    git::commit_file(root, "crates/a/src/fix.rs");
+    assert_eq!(attempt("b"), ("abb".into(), 1.0));
+    git::commit_file(root, "tests/fix.py");
+    assert_eq!(attempt(""), ("b".into(), 0.9));
+    assert_eq!(attempt(""), ("ab".into(), 0.9));
 }
 
 #[test]

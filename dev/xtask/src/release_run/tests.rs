@@ -16,12 +16,7 @@ impl Checkout {
     }
 
     fn commit(&self, file: &str) {
-        let root = self.0.path();
-        fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
-        fs::write(root.join(file), file).unwrap();
-        git(root, &["add", file]).unwrap();
-        let commit = "-c user.name=test -c user.email=test@localhost commit --no-gpg-sign -nm test";
-        git(root, &Vec::from_iter(commit.split(' '))).unwrap();
+        git::commit_file(self.0.path(), file);
     }
 
     /// Returns the executed suites, followed by the error of the run. The suite `failing` fails.
