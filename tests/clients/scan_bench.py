@@ -75,7 +75,11 @@ def tidb_server(binary: str, cluster: Cluster, scratch: str) -> Iterator[None]:
                 with contextlib.suppress(subprocess.CalledProcessError):
                     tidb("SELECT 1")
                     break
+                if server.poll() is not None:
+                    raise SystemExit(f"TiDB exited with status {server.returncode} at its start")
                 time.sleep(1)
+            else:
+                raise SystemExit("TiDB did not serve a query within two minutes")
             yield
         finally:
             server.kill()
