@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use txn::{Key, Write, history, layout::split_version};
+use txn::{Key, Reader, Write, history, layout::split_version};
 use types::{
     Bytes, Cf, Modify, TimeStamp,
     changes::{Change, Page, Position},
@@ -26,14 +26,22 @@ const LARGE_PAGE_FACTOR: usize = 8;
 
 /// The oldest commits that the log names after `since`.
 struct Commits {
-    /// The index of the first entry for each commit timestamp and user key.
-    entries: BTreeMap<(TimeStamp, Bytes), u64>,
+    /// The commits, by the timestamp from which they are visible and by user key.
+    entries: BTreeMap<(TimeStamp, Bytes), Source>,
     bytes: usize,
     /// The number of commits that the poll could return, if pages had no limit.
     backlog: usize,
     until: TimeStamp,
     /// The index before the first entry with a commit above `until`.
     done_index: u64,
+}
+
+/// The location of a commit in the log and in the snapshot.
+struct Source {
+    /// The index of the first entry that writes the record.
+    index: u64,
+    /// The timestamp in the record's key. An ingested version becomes visible later.
+    commit_ts: TimeStamp,
 }
 
 /// The result of reading a page from the log.
@@ -96,10 +104,18 @@ impl PageReader<'_> {
         history::scan(self.snapshot, &poll, self.budget.limits, page)
     }
 
-    /// Returns true if the snapshot lacks the version of one of `commits`.
+    /// Returns true if the snapshot lacks the record of one of `commits`. A read would also miss an
+    /// ingested version that a newer one hides, although nothing has erased it.
     fn lacks_any(&self, commits: &Commits) -> txn::Result<bool> {
-        for (ts, key) in commits.entries.keys() {
-            if history::version_at(self.snapshot, &Key::new(key.clone()), *ts)?.is_none() {
+        let mut reader = Reader::new(self.snapshot);
+        for ((ts, key), source) in &commits.entries {
+            let record = reader.seek_write(&Key::new(key.clone()), source.commit_ts)?;
+            let is_stored = record.is_some_and(|(commit_ts, write)| {
+                commit_ts == source.commit_ts
+                    && write.is_change()
+                    && history::visible_from(commit_ts, &write) == *ts
+            });
+            if !is_stored {
                 return Ok(true);
             }
         }
@@ -118,10 +134,11 @@ impl PageReader<'_> {
         };
 
         // Before a release of the key mode, the column family may have held raw pairs.
-        let (Some((encoded, ts)), Ok(write)) = (split_version(stored), Write::view(record)) else {
+        let (Some((encoded, commit_ts)), Ok(write)) = (split_version(stored), Write::view(record))
+        else {
             return false;
         };
-        let ts = history::visible_from(ts, &write);
+        let ts = history::visible_from(commit_ts, &write);
         if write.ingested_by.is_some() {
             // A leader of release 0.1.0 can apply an ingest after a poll has passed its timestamp.
             let is_new = self
@@ -136,7 +153,7 @@ impl PageReader<'_> {
         if write.is_change() && ts > self.poll.since {
             let Some(key) = key::decode_exact(encoded) else { return false };
             commits.backlog += usize::from(ts <= self.until);
-            commits.add(ts, key.into(), index);
+            commits.add(ts, key.into(), Source { index, commit_ts });
             while commits.entries.len() > 1
                 && let Some((&(newest_ts, _), _)) = commits.entries.last_key_value()
                 && commits.bytes > self.page_bytes(commits, newest_ts)
@@ -199,25 +216,25 @@ impl PageReader<'_> {
 }
 
 impl Commits {
-    fn add(&mut self, ts: TimeStamp, key: Bytes, index: u64) {
+    fn add(&mut self, ts: TimeStamp, key: Bytes, source: Source) {
         if ts > self.until {
-            self.done_index = self.done_index.min(index - 1);
+            self.done_index = self.done_index.min(source.index - 1);
             return;
         }
 
         // An overlapped rollback writes a commit record a second time.
         self.entries.entry((ts, key)).or_insert_with_key(|(_, key)| {
             self.bytes += Change::OVERHEAD_BYTES + key.len();
-            index
+            source
         });
     }
 
     /// Leaves the commits at and above `ts` to a later poll.
     fn omit_from(&mut self, ts: TimeStamp) {
         self.until = TimeStamp(ts.0 - 1);
-        for ((_, key), index) in self.entries.split_off(&(ts, Bytes::new())) {
+        for ((_, key), source) in self.entries.split_off(&(ts, Bytes::new())) {
             self.bytes -= Change::OVERHEAD_BYTES + key.len();
-            self.done_index = self.done_index.min(index - 1);
+            self.done_index = self.done_index.min(source.index - 1);
         }
     }
 }

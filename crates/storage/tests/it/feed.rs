@@ -7,7 +7,7 @@ use std::{
 
 use engine::Meter;
 use storage::{ChangeBudget, Error, GcPass, TxnWrite};
-use txn::commands::{Commit, Ingest, Mutation, MutationOp as Op, Prewrite};
+use txn::commands::{Commit, DeleteKeys, Ingest, Mutation, MutationOp as Op, Prewrite};
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, TimeStamp,
     changes::{
@@ -160,6 +160,21 @@ fn ingested_version_appears_at_its_ingest_ts_unless_hidden() {
             assert_eq!(logged.scanned, None);
             assert_eq!((logged.changes, logged.delta), (scanned.changes, scanned.delta));
         }
+    }
+}
+
+#[test]
+fn range_deletion_forces_a_reset_only_if_it_erases_a_new_version() {
+    for (deleted, is_forced) in [("z", false), ("committed", true), ("ingested", true)] {
+        let (store, position) = start();
+        commit(&store, Op::Put, &["committed", "hidden"], 10);
+        let pairs = ["hidden", "ingested"].map(|key| (bytes(key), Some(bytes("i")))).into();
+        run(&store, Ingest { pairs, commit_ts: TimeStamp(3), received_ts: TimeStamp(30) });
+        run(&store, DeleteKeys { keys: vec![bytes(deleted)], limit: 100 });
+
+        // A consumer resets the range if the scanned digest differs from its own.
+        let digest = |position| page(&store, &request(&store, 5, 40, position)).scanned.unwrap();
+        assert_eq!(digest(position) != digest(None), is_forced, "{deleted}");
     }
 }
 
