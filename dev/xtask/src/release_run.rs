@@ -106,7 +106,7 @@ fn run_with(
         git::check_unchanged(root, &commit)
             .with_context(|| format!("cannot record {}", suite.name))?;
         log().append(Entry::Result(Record {
-            outcome,
+            outcome: outcome.without_local_paths(),
             commit: commit.clone(),
             budget,
             prebuilt: prebuilt.clone(),

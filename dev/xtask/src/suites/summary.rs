@@ -62,6 +62,18 @@ impl Outcome {
         Outcome { suite: suite.to_owned(), verdict: Verdict::Omitted, details, seconds: 0 }
     }
 
+    /// Shortens each absolute path in the details to its file name, for a log that is published.
+    pub(crate) fn without_local_paths(self) -> Outcome {
+        let mut details = String::new();
+        for word in self.details.split_inclusive(char::is_whitespace) {
+            match word.rsplit_once('/') {
+                Some((_, name)) if word.starts_with('/') => details += name,
+                _ => details += word,
+            }
+        }
+        Outcome { details, ..self }
+    }
+
     pub(crate) fn is_failure(&self) -> bool {
         self.verdict == Verdict::Failed
     }
@@ -144,6 +156,13 @@ mod tests {
         let counts = "suites: 1 passed, 1 failed, 1 skipped, 1 partly skipped, 0 omitted";
         assert_eq!(summary().to_string().lines().last(), Some(counts));
         assert_eq!(summary().check_failures().unwrap_err().to_string(), "failed suites: empty");
+    }
+
+    #[test]
+    fn published_failure_keeps_only_relative_paths() {
+        let error = anyhow::anyhow!("/a/b/sim tests/tidb /c/tinykv: exit status: 1");
+        let outcome = Outcome::new("sim", Err(error), Duration::ZERO).without_local_paths();
+        assert_eq!(outcome.details, "sim tests/tidb tinykv: exit status: 1");
     }
 
     #[test]
