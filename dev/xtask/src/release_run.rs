@@ -3,8 +3,8 @@
 //! names the suite.
 //!
 //! The run fixes every suite's length and seeds when it starts. A resumed run therefore repeats a
-//! failed suite with the seeds that failed. The log holds the whole state of a run, so another machine
-//! can resume it.
+//! failed suite with the seeds that failed. The log holds the plan and the finished suites, so
+//! another machine can resume the run.
 
 mod log;
 #[cfg(test)]
