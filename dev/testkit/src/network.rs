@@ -10,7 +10,13 @@
 //!
 //! Data within a connection is never lost, modified or reordered.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs::DirEntry,
+    net::SocketAddr,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
 use anyhow::Context;
 use tokio::{
@@ -21,7 +27,6 @@ use tokio::{
     },
     sync::watch,
     task::JoinSet,
-    time::Instant,
 };
 use types::sync::Mutex;
 
@@ -60,7 +65,7 @@ impl Network {
     /// Returns an error if an address cannot be bound.
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Network> {
         let (links, link_states) = watch::channel(Links::new());
-        let sources = Arc::new(Sources::default());
+        let sources = Arc::new(Sources::start());
         let mut listeners = JoinSet::new();
         // A single process has no links to cut.
         for node in cluster.nodes().iter().filter(|_| !cluster.is_one_store()) {
@@ -194,64 +199,81 @@ impl Link {
 /// A connection's source and target port. Connections to different targets can share a source port.
 type Ports = (u16, u16);
 
+/// A connection to identify, and the channel for the result.
+type Query = (Ports, watch::Sender<Option<NodeId>>);
+
 /// Identifies the nodes that open connections.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Sources {
-    processes: Mutex<Vec<(NodeId, u32)>>,
-    /// The kernel's TCP table, and when its read started. Concurrent connections share one read.
-    table: Mutex<(String, Option<Instant>)>,
+    processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
+    queries: mpsc::Sender<Query>,
 }
 
 impl Sources {
-    /// Starts to identify the source of a connection that was just accepted.
-    fn identify(self: Arc<Self>, ports: Ports) -> watch::Receiver<Option<NodeId>> {
-        let accepted_at = Instant::now();
-        let (sender, receiver) = watch::channel(None);
-        tokio::task::spawn_blocking(move || {
-            let inode = self.inode(ports, accepted_at);
-            let processes = self.processes.lock().clone();
-            let owner = inode.and_then(|inode| owner_of(inode, &processes));
-            sender.send_replace(Some(owner.unwrap_or(NodeId::Client)));
+    /// Starts a thread that serves the queries until the value is dropped.
+    ///
+    /// Reading `/proc` takes up to 100 ms on a busy machine, and nodes open dozens of connections per
+    /// second during a fault. One read therefore serves all waiting queries. A backlog would stall
+    /// the open links too, and nodes would then time out and reconnect, which prolongs the backlog.
+    fn start() -> Sources {
+        let processes = Arc::new(Mutex::new(Vec::new()));
+        let (queries, queued) = mpsc::channel::<Query>();
+
+        let known = Arc::clone(&processes);
+        std::thread::spawn(move || {
+            while let Ok(first) = queued.recv() {
+                let batch = Vec::from_iter([first].into_iter().chain(queued.try_iter()));
+                let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+                let inodes = socket_inodes(&table);
+                let processes = known.lock().clone();
+                let owners = socket_owners(&processes);
+
+                for (ports, result) in batch {
+                    let owner = inodes.get(&ports).and_then(|inode| owners.get(inode));
+                    result.send_replace(Some(owner.copied().unwrap_or(NodeId::Client)));
+                }
+            }
         });
+        Sources { processes, queries }
+    }
+
+    /// Starts to identify the source of a connection that was just accepted.
+    fn identify(&self, ports: Ports) -> watch::Receiver<Option<NodeId>> {
+        let (sender, receiver) = watch::channel(None);
+        self.queries.send((ports, sender)).expect("the thread should outlive its queue");
         receiver
     }
-
-    fn inode(&self, ports: Ports, accepted_at: Instant) -> Option<u64> {
-        let mut guard = self.table.lock();
-        let (table, read_at) = &mut *guard;
-        if read_at.is_none_or(|read_at| read_at <= accepted_at) {
-            *read_at = Some(Instant::now());
-            *table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-        }
-        inode_of(table, ports)
-    }
 }
 
-/// Returns the node whose process owns the socket `inode`.
-fn owner_of(inode: u64, processes: &[(NodeId, u32)]) -> Option<NodeId> {
-    let socket = format!("socket:[{inode}]");
-    let owns_socket = |pid: u32| {
-        let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-        files.flatten().any(|file| {
-            std::fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str())
-        })
+/// Returns the node that owns each open socket of `processes`, by inode.
+fn socket_owners(processes: &[(NodeId, u32)]) -> BTreeMap<u64, NodeId> {
+    let inode_of = |file: DirEntry| {
+        let link = std::fs::read_link(file.path()).ok()?;
+        link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u64>().ok()
     };
-    processes.iter().find(|(_, pid)| owns_socket(*pid)).map(|(node_id, _)| *node_id)
+
+    let mut owners = BTreeMap::new();
+    for &(node_id, pid) in processes {
+        // The process may have been killed.
+        let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { continue };
+        owners.extend(files.flatten().filter_map(inode_of).map(|inode| (inode, node_id)));
+    }
+    owners
 }
 
-/// Finds the inode of the loopback socket that opened a connection. `table` is the contents of
-/// `/proc/net/tcp`.
-fn inode_of(table: &str, (source, target): Ports) -> Option<u64> {
-    let local = format!("0100007F:{source:04X}");
-    let remote_port = format!(":{target:04X}");
-    table.lines().skip(1).find_map(|line| {
-        let mut columns = line.split_whitespace();
+/// Returns the inode of each open loopback socket in `table`, the contents of `/proc/net/tcp`.
+fn socket_inodes(table: &str) -> BTreeMap<Ports, u64> {
+    let port = |digits| u16::from_str_radix(digits, 16).ok();
+    let sockets = table.lines().skip(1).filter_map(|line| {
+        let mut columns = line.split_ascii_whitespace();
         // The columns are: slot, local address, remote address, state, queues, timer, retransmits,
         // uid, timeout, inode.
-        let is_match = columns.nth(1)? == local && columns.next()?.ends_with(&remote_port);
+        let source = port(columns.nth(1)?.strip_prefix("0100007F:")?)?;
+        let target = port(columns.next()?.split_once(':')?.1)?;
         let inode = columns.nth(6)?.parse().ok()?;
-        (is_match && inode != 0).then_some(inode)
-    })
+        (inode != 0).then_some(((source, target), inode))
+    });
+    sockets.collect()
 }
 
 #[cfg(test)]
@@ -276,7 +298,7 @@ mod tests {
         let dialled = listener.local_addr().unwrap();
         let (links, link_states) = watch::channel(Links::new());
         // Register the test process as store 2, so that its connections use that store's links.
-        let sources = Arc::new(Sources::default());
+        let sources = Arc::new(Sources::start());
         *sources.processes.lock() = vec![(NodeId::Store(2), std::process::id())];
         let proxy = Proxy { to: NodeId::Store(1), addr, links: link_states, sources };
         tasks.spawn(proxy.serve(listener));
@@ -336,8 +358,28 @@ mod tests {
              0        0 4711 1 0 100 0 0 10 0\n\
              \x20  1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     \
              0        0 4712 1 0 20 4 30 10 -1\n";
-        assert_eq!(inode_of(table, (40_000, 8080)), Some(4712));
-        assert_eq!(inode_of(table, (40_000, 8081)), None);
-        assert_eq!(inode_of(table, (8080, 40_000)), None);
+        assert_eq!(socket_inodes(table), [((8080, 0), 4711), ((40_000, 8080), 4712)].into());
+    }
+
+    #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+    async fn identifies_each_connection_of_a_burst() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let sources = Sources::start();
+        *sources.processes.lock() = vec![(NodeId::Store(2), std::process::id())];
+
+        let mut connections = Vec::new();
+        for _ in 0..50 {
+            let stream = TcpStream::connect(addr).await.unwrap();
+            let port = stream.local_addr().unwrap().port();
+            connections.push((stream, sources.identify((port, addr.port()))));
+        }
+        let mut unknown = sources.identify((1, addr.port()));
+
+        for (_stream, source) in &mut connections {
+            assert_eq!(*source.wait_for(Option::is_some).await.unwrap(), Some(NodeId::Store(2)));
+        }
+        assert_eq!(*unknown.wait_for(Option::is_some).await.unwrap(), Some(NodeId::Client));
     }
 }
