@@ -211,29 +211,13 @@ struct Sources {
 
 impl Sources {
     /// Starts a thread that serves the queries until the value is dropped.
-    ///
-    /// Reading `/proc` takes up to 100 ms on a busy machine, and nodes open dozens of connections per
-    /// second during a fault. One read therefore serves all waiting queries. A backlog would stall
-    /// the open links too, and nodes would then time out and reconnect, which prolongs the backlog.
     fn start() -> Sources {
         let processes = Arc::new(Mutex::new(Vec::new()));
-        let (queries, queued) = mpsc::channel::<Query>();
+        let (queries, queued) = mpsc::channel();
 
         let known = Arc::clone(&processes);
-        std::thread::spawn(move || {
-            while let Ok(first) = queued.recv() {
-                let batch = Vec::from_iter([first].into_iter().chain(queued.try_iter()));
-                let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-                let inodes = socket_inodes(&table);
-                let processes = known.lock().clone();
-                let owners = socket_owners(&processes);
-
-                for (ports, result) in batch {
-                    let owner = inodes.get(&ports).and_then(|inode| owners.get(inode));
-                    result.send_replace(Some(owner.copied().unwrap_or(NodeId::Client)));
-                }
-            }
-        });
+        let thread = std::thread::Builder::new().name("proxy-sources".to_owned());
+        thread.spawn(move || serve_queries(&queued, &known)).expect("a thread should start");
         Sources { processes, queries }
     }
 
@@ -242,6 +226,26 @@ impl Sources {
         let (sender, receiver) = watch::channel(None);
         self.queries.send((ports, sender)).expect("the thread should outlive its queue");
         receiver
+    }
+}
+
+/// Identifies the source of each queued connection.
+///
+/// Reading `/proc` can take 100 ms on a busy machine, and nodes open dozens of connections per
+/// second during a fault. One read therefore serves all waiting queries. A backlog would stall the
+/// open links too, and nodes would then time out and reconnect, which prolongs the backlog.
+fn serve_queries(queued: &mpsc::Receiver<Query>, processes: &Mutex<Vec<(NodeId, u32)>>) {
+    while let Ok(first) = queued.recv() {
+        let batch = Vec::from_iter([first].into_iter().chain(queued.try_iter()));
+        let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+        let inodes = socket_inodes(&table);
+        let processes = processes.lock().clone();
+        let owners = socket_owners(&processes);
+
+        for (ports, result) in batch {
+            let owner = inodes.get(&ports).and_then(|inode| owners.get(inode));
+            result.send_replace(Some(owner.copied().unwrap_or(NodeId::Client)));
+        }
     }
 }
 
