@@ -250,15 +250,20 @@ def check_growth(kubelet: Kubelet, checks: Checks) -> None:
 
 def crash(kubelet: Kubelet, names: list[str], loses_volumes: bool) -> None:
     """Kills pods, and waits until their replacements run."""
-    for pod in [pod for pod in kubelet.running() if pod.name in names]:
+    killed = [pod for pod in kubelet.running() if pod.name in names]
+    for pod in killed:
         process = pod.container.process
         process.kill()
         process.wait()
         if loses_volumes:
             shutil.rmtree(engine.volume(f"data-{pod.name}"))
 
-    shell(f"kubectl delete pod {' '.join(names)}")
-    eventually("the pods run", lambda: {pod.name for pod in kubelet.running()} >= set(names))
+    # kubectl can wait forever if a replacement with the same name appears as it starts to watch.
+    shell(f"kubectl delete pod --wait=false {' '.join(names)}")
+    eventually(
+        "the replacements run",
+        lambda: {pod.name for pod in kubelet.running() if pod not in killed} >= set(names),
+    )
 
 
 def check_failures(kubelet: Kubelet) -> None:
