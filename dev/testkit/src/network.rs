@@ -237,7 +237,10 @@ impl Sources {
 fn serve_queries(queued: &mpsc::Receiver<Query>, processes: &Mutex<Vec<(NodeId, u32)>>) {
     while let Ok(first) = queued.recv() {
         let batch = Vec::from_iter([first].into_iter().chain(queued.try_iter()));
-        let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+        let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_else(|error| {
+            eprintln!("cannot read /proc/net/tcp, so link faults miss these connections: {error}");
+            String::new()
+        });
         let inodes = socket_inodes(&table);
         let processes = processes.lock().clone();
         let owners = socket_owners(&processes);
