@@ -23,6 +23,10 @@ const (
 	overloadRegions = 100
 	// lightKeys is the number of keys in the first region, which only the light client uses.
 	lightKeys = keyCount / overloadRegions
+	// busyLoops is the number of processes that slow the servers down, so that the client is not the
+	// bottleneck. With 16, a 2 GHz machine misses many deadlines without any surge. With 8, twice
+	// the measured capacity does not always overload it.
+	busyLoops = 12
 	// surgeDeadline is the time within which an operation of an open loop must succeed.
 	surgeDeadline = time.Second
 	// servedShare is the share of a load that must succeed if the stores keep up with it.
@@ -105,8 +109,7 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 	// Cold caches and routes would understate the capacity.
 	closedLoop(ctx, op, opts.duration)
 
-	// Busy loops slow the servers down, so that the client is not the bottleneck.
-	for range 16 {
+	for range busyLoops {
 		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
 		if err != nil {
 			return err
@@ -152,22 +155,36 @@ func surgeOnce(ctx context.Context, op operation, capacity float64, period time.
 		return share
 	}
 
-	offer(0.5, period)
+	// awaitServed offers half the capacity until the stores have served a period. It counts from
+	// the start of the previous period.
+	awaitServed := func(previous <-chan float64) (time.Duration, bool) {
+		for elapsed := period; elapsed <= recoveryTimeout; elapsed += period {
+			current := offer(0.5, period)
+			if <-previous >= 0.5*servedShare {
+				return elapsed, true
+			}
+			previous = current
+		}
+		return 0, false
+	}
+
+	// A surge shows nothing about stores that were failing before it.
+	if _, ok := awaitServed(offer(0.5, period)); !ok {
+		return 0, 0, errors.New("the stores did not serve half of their capacity; rerun on an idle or faster machine")
+	}
+
 	peak := offer(2, 2*period)
-	previous := offer(0.5, period)
+	after := offer(0.5, period)
 	share := <-peak
 	if share >= 2*servedShare {
 		return 0, 0, errors.New("the surge did not overload the stores; rerun on an idle machine")
 	}
 
-	for recovery := period; recovery <= recoveryTimeout; recovery += period {
-		current := offer(0.5, period)
-		if <-previous >= 0.5*servedShare {
-			return share, recovery, nil
-		}
-		previous = current
+	recovery, ok := awaitServed(after)
+	if !ok {
+		return 0, 0, fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
 	}
-	return 0, 0, fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
+	return share, recovery, nil
 }
 
 // neighbours prints how much a heavy client raises the median latency of a light one.
