@@ -24,8 +24,7 @@ const (
 	// lightKeys is the number of keys in the first region, which only the light client uses.
 	lightKeys = keyCount / overloadRegions
 	// busyLoops is the number of processes that slow the servers down, so that the client is not the
-	// bottleneck. With 16, a 2 GHz machine misses many deadlines without any surge. With 8, twice
-	// the measured capacity does not always overload it.
+	// bottleneck. With 16, a 2 GHz machine misses many deadlines without any surge.
 	busyLoops = 12
 	// surgeDeadline is the time within which an operation of an open loop must succeed.
 	surgeDeadline = time.Second
@@ -117,7 +116,11 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 		defer stop()
 	}
 
-	capacity := closedLoop(ctx, op, 2*opts.duration)
+	// A backoff or a slow spell of the machine can halve one measurement, so the best one counts.
+	capacity := 0.0
+	for range 3 {
+		capacity = max(capacity, closedLoop(ctx, op, 2*opts.duration))
+	}
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
@@ -125,12 +128,17 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 	for _, variant := range variants {
 		label := name + "." + variant.name
 		var shares, recoveries []float64
-		for range opts.rounds {
+		for len(shares) < opts.rounds {
 			share, recovery, err := surgeOnce(ctx, variant.op, capacity, opts.duration)
 			if err != nil {
 				return fmt.Errorf("%s: %w", label, err)
 			}
 			fmt.Printf("%s: goodput %.2f of %.0f/s, back within %v\n", label, share, capacity, recovery)
+			if share >= 2*servedShare {
+				capacity *= share
+				fmt.Printf("%s: the stores were not overloaded; repeating with a capacity of %.0f/s\n", label, capacity)
+				continue
+			}
 			shares = append(shares, share)
 			recoveries = append(recoveries, recovery.Seconds())
 		}
@@ -176,9 +184,6 @@ func surgeOnce(ctx context.Context, op operation, capacity float64, period time.
 	peak := offer(2, 2*period)
 	after := offer(0.5, period)
 	share := <-peak
-	if share >= 2*servedShare {
-		return 0, 0, errors.New("the surge did not overload the stores; rerun on an idle machine")
-	}
 
 	recovery, ok := awaitServed(after)
 	if !ok {
