@@ -116,11 +116,14 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 		defer stop()
 	}
 
-	// A backoff or a slow spell of the machine can halve one measurement, so the best one counts.
-	capacity := 0.0
+	// A backoff or a change in the machine's speed can halve or double one measurement.
+	var capacities []float64
 	for range 3 {
-		capacity = max(capacity, closedLoop(ctx, op, 2*opts.duration))
+		capacities = append(capacities, closedLoop(ctx, op, 2*opts.duration))
 	}
+	slices.Sort(capacities)
+	fmt.Printf("%s: capacities of %.0f per second\n", name, capacities)
+	capacity := capacities[1]
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
