@@ -23,9 +23,6 @@ const (
 	overloadRegions = 100
 	// lightKeys is the number of keys in the first region, which only the light client uses.
 	lightKeys = keyCount / overloadRegions
-	// busyLoops is the number of processes that slow the servers down, so that the client is not the
-	// bottleneck. With 16, a 2 GHz machine misses many deadlines without any surge.
-	busyLoops = 12
 	// surgeDeadline is the time within which an operation of an open loop must succeed.
 	surgeDeadline = time.Second
 	// servedShare is the share of a load that must succeed if the stores keep up with it.
@@ -108,7 +105,8 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 	// Cold caches and routes would understate the capacity.
 	closedLoop(ctx, op, opts.duration)
 
-	for range busyLoops {
+	// Busy loops slow the servers down, so that the client is not the bottleneck.
+	for range 16 {
 		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
 		if err != nil {
 			return err
@@ -116,14 +114,7 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 		defer stop()
 	}
 
-	// A backoff or a change in the machine's speed can halve or double one measurement.
-	var capacities []float64
-	for range 3 {
-		capacities = append(capacities, closedLoop(ctx, op, 2*opts.duration))
-	}
-	slices.Sort(capacities)
-	fmt.Printf("%s: capacities of %.0f per second\n", name, capacities)
-	capacity := capacities[1]
+	capacity := closedLoop(ctx, op, 2*opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
@@ -131,17 +122,12 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 	for _, variant := range variants {
 		label := name + "." + variant.name
 		var shares, recoveries []float64
-		for len(shares) < opts.rounds {
+		for range opts.rounds {
 			share, recovery, err := surgeOnce(ctx, variant.op, capacity, opts.duration)
 			if err != nil {
 				return fmt.Errorf("%s: %w", label, err)
 			}
 			fmt.Printf("%s: goodput %.2f of %.0f/s, back within %v\n", label, share, capacity, recovery)
-			if share >= 2*servedShare {
-				capacity *= share
-				fmt.Printf("%s: the stores were not overloaded; repeating with a capacity of %.0f/s\n", label, capacity)
-				continue
-			}
 			shares = append(shares, share)
 			recoveries = append(recoveries, recovery.Seconds())
 		}
@@ -166,33 +152,22 @@ func surgeOnce(ctx context.Context, op operation, capacity float64, period time.
 		return share
 	}
 
-	// awaitServed offers half the capacity until the stores have served a period. It counts from
-	// the start of the previous period.
-	awaitServed := func(previous <-chan float64) (time.Duration, bool) {
-		for elapsed := period; elapsed <= recoveryTimeout; elapsed += period {
-			current := offer(0.5, period)
-			if <-previous >= 0.5*servedShare {
-				return elapsed, true
-			}
-			previous = current
-		}
-		return 0, false
-	}
-
-	// A surge shows nothing about stores that were failing before it.
-	if _, ok := awaitServed(offer(0.5, period)); !ok {
-		return 0, 0, errors.New("the stores did not serve half of their capacity; rerun on an idle or faster machine")
-	}
-
+	offer(0.5, period)
 	peak := offer(2, 2*period)
-	after := offer(0.5, period)
+	previous := offer(0.5, period)
 	share := <-peak
-
-	recovery, ok := awaitServed(after)
-	if !ok {
-		return 0, 0, fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
+	if share >= 2*servedShare {
+		return 0, 0, errors.New("the surge did not overload the stores; rerun on an idle machine")
 	}
-	return share, recovery, nil
+
+	for recovery := period; recovery <= recoveryTimeout; recovery += period {
+		current := offer(0.5, period)
+		if <-previous >= 0.5*servedShare {
+			return share, recovery, nil
+		}
+		previous = current
+	}
+	return 0, 0, fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
 }
 
 // neighbours prints how much a heavy client raises the median latency of a light one.
