@@ -27,6 +27,9 @@ const (
 	surgeDeadline = time.Second
 	// servedShare is the share of a load that must succeed if the stores keep up with it.
 	servedShare = 0.9
+	// capacityPeriods is the length of the capacity measurement. On a shared machine, the throughput
+	// of single periods differs by almost a factor of two.
+	capacityPeriods = 6
 	// recoveryTimeout is how long the stores may take to recover.
 	recoveryTimeout = time.Minute
 	// failFast is the request source or the user agent with which a client asks to fail fast.
@@ -103,7 +106,7 @@ type variant struct {
 // surge measures the capacity with op, and then the goodput and the recovery time of each variant.
 func surge(ctx context.Context, opts options, name string, op operation, variants ...variant) error {
 	// Cold caches and routes would understate the capacity.
-	closedLoop(ctx, op, opts.duration)
+	closedLoop(ctx, op, 0, opts.duration)
 
 	// Busy loops slow the servers down, so that the client is not the bottleneck.
 	for range 16 {
@@ -114,7 +117,7 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 		defer stop()
 	}
 
-	capacity := closedLoop(ctx, op, 2*opts.duration)
+	capacity := closedLoop(ctx, op, opts.duration, capacityPeriods*opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
@@ -215,29 +218,30 @@ func neighbours(ctx context.Context, opts options, scheduler string, client *raw
 func flood(ctx context.Context, scheduler string) error {
 	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
 	if err == nil {
-		closedLoop(ctx, rawBatch(client, 200), time.Hour)
+		closedLoop(ctx, rawBatch(client, 200), 0, time.Hour)
 	}
 	return err
 }
 
-// closedLoop returns the successful operations per second in the second half of the duration. That
-// excludes the start, and the last operations, which can spend seconds in a backoff.
-func closedLoop(ctx context.Context, op operation, duration time.Duration) float64 {
+// closedLoop returns the successful operations per second in the duration after the warm-up. That
+// excludes the last operations, which can spend seconds in a backoff.
+func closedLoop(ctx context.Context, op operation, warmup, duration time.Duration) float64 {
 	start := time.Now()
+	end := warmup + duration
 	var succeeded atomic.Int64
 	var group sync.WaitGroup
 	for range clients {
 		group.Go(func() {
-			for time.Since(start) < duration && ctx.Err() == nil {
+			for time.Since(start) < end && ctx.Err() == nil {
 				err := op(ctx)
-				if at := time.Since(start); err == nil && at >= duration/2 && at < duration {
+				if at := time.Since(start); err == nil && at >= warmup && at < end {
 					succeeded.Add(1)
 				}
 			}
 		})
 	}
 	group.Wait()
-	return float64(succeeded.Load()) / (duration / 2).Seconds()
+	return float64(succeeded.Load()) / duration.Seconds()
 }
 
 // openLoop starts operations at a fixed rate. It returns the latencies of those that started after
