@@ -62,7 +62,7 @@ pub(crate) fn is_not_leader(text: &str) -> bool {
 }
 
 /// Returns true if a store's error message says that its replica is corrupt.
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 pub(crate) fn names_corruption(text: &str) -> bool {
     split_code(text).0 == Some(Code::Corrupt)
 }

@@ -47,7 +47,7 @@ pub fn data_ranges(key_mode: KeyMode) -> Vec<KeyRange> {
 }
 
 /// Returns the API version that a v2 cluster requires in a request for `key`.
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 pub(crate) fn api_version(key: &[u8]) -> types::ApiVersion {
     match key.first() {
         Some(b'm' | b't') => types::ApiVersion::V1,

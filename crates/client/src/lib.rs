@@ -31,7 +31,7 @@ pub mod backoff;
 pub mod call;
 pub mod changes;
 pub mod error;
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 mod gc_barrier;
 pub mod key_mode;
 pub mod keyspace;
@@ -42,7 +42,7 @@ pub mod region_cache;
 #[doc(hidden)]
 pub mod request;
 mod scan;
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 #[doc(hidden)]
 pub mod shell;
 pub mod txn;
@@ -71,18 +71,18 @@ pub use scan::ScanOptions;
 pub use types::{KeyspaceState, catalogue::Subcode};
 pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 pub use ::tls::{Files as CertificateFiles, Security};
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 #[allow(deprecated, reason = "released name")]
 pub use shell::Written;
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 #[doc(inline)]
 pub use shell::{
     Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
     RawExport, RegionInfo, Scanner, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats,
     Transaction, TxnClient, Watch, WrittenKeys,
 };
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 #[doc(hidden)]
 pub use shell::{admin, dial, scheduler, wire};

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the result does not depend on the size of the pages. Each stored pair is read once,
 //! and each write is merged once.
-#![cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "only the driver reads in pages"))]
+#![cfg_attr(not(feature = "driver"), allow(dead_code, reason = "only the driver reads in pages"))]
 
 use std::{collections::VecDeque, ops::Bound};
 

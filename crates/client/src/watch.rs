@@ -7,12 +7,12 @@
 //! the snapshot at that checkpoint. Raw keys have no history, so a raw watch only converges on the
 //! current state. It can skip intermediate values and repeat values.
 
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 pub(crate) mod erasures;
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 pub(crate) mod sequencer;
 #[cfg(test)]
-#[cfg(feature = "grpc")]
+#[cfg(feature = "driver")]
 mod tests;
 
 use std::{fmt, str::FromStr};
@@ -124,7 +124,7 @@ impl WatchOptions {
 impl ResumeToken {
     /// The position inside a snapshot, from which a watch takes a new snapshot. No keys have this
     /// digest at timestamp zero, so an older version responds with a reset or an error.
-    #[cfg(feature = "grpc")]
+    #[cfg(feature = "driver")]
     pub(crate) const SNAPSHOT: ResumeToken =
         ResumeToken { ts: TimeStamp::ZERO, digest: Some(Digest(u128::MAX)) };
 

@@ -37,13 +37,13 @@ impl Cursor {
     }
 
     /// Returns a cursor that reads the contents of `range` after a reset.
-    #[cfg(feature = "grpc")]
+    #[cfg(feature = "driver")]
     pub(crate) fn after_reset(range: KeyRange, since: TimeStamp) -> Cursor {
         Cursor::new(range, since, Contents::Missing)
     }
 
     /// Returns whether the same region has served the last polls of both cursors.
-    #[cfg(feature = "grpc")]
+    #[cfg(feature = "driver")]
     pub(crate) fn is_in_region_of(&self, other: &Cursor) -> bool {
         self.position.zip(other.position).is_some_and(|(a, b)| a.region_id == b.region_id)
     }

@@ -214,7 +214,7 @@ impl Transaction {
         Cursor::new(options, self.buffer.clone())
     }
 
-    #[cfg(feature = "grpc")]
+    #[cfg(feature = "driver")]
     pub(crate) fn reads(&self) -> &Arc<Reads> {
         &self.reads
     }
