@@ -1,6 +1,5 @@
 //! The scheduler's gRPC services. [`mux`] routes each request to its service.
 
-mod activity;
 pub(crate) mod etcd;
 pub(crate) mod idle_streams;
 pub(crate) mod keyspace;

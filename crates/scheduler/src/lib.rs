@@ -68,6 +68,7 @@
 //! replicates them. It also has the I/O driver (the shell).
 #![forbid(unsafe_code)]
 
+mod activity;
 mod cluster;
 mod error;
 pub mod etcd;
@@ -93,6 +94,7 @@ use std::time::Duration;
 
 pub use types::KeyspaceState;
 
+pub use activity::ClusterActivity;
 pub use cluster::{
     ClusterConfig, Direction, HotRegion, Levels, Rate, RegionInfo, SplitIds, StoreRegions, Traffic,
 };

@@ -1,5 +1,5 @@
-//! A store's admission control, its lock cleanup, and its side of the scheduler protocol. This logic
-//! has no network, clock or randomness. Both the store server and the simulator drive this code.
+//! A store's admission control, lock cleanup and idle mode, and its side of the scheduler protocol.
+//! This logic has no network, clock or randomness. Both the store server and the simulator drive it.
 #![forbid(unsafe_code)]
 
 pub mod admission;
@@ -14,4 +14,4 @@ mod tests;
 pub use disk::{Reserve, SpaceLimits, log_bytes_max};
 pub use health::{Change, Condition, HealthMonitor, Sample};
 pub use registration::Registration;
-pub use shell::lock_cleanup;
+pub use shell::{activity::Activity, lock_cleanup};

@@ -1,7 +1,6 @@
 //! Store startup and shutdown. Startup opens the data directory, registers with the scheduler,
 //! starts the raftstore and then starts the services.
 
-pub(crate) mod activity;
 pub(crate) mod data;
 pub(crate) mod disk;
 mod engine_failure;

@@ -55,6 +55,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
             }
             InboxItem::Input(Input::Resolve(regions)) => Some(Input::Resolve(regions)),
             InboxItem::Input(Input::HoldLog) => Some(Input::HoldLog),
+            InboxItem::Input(Input::Idle(is_idle)) => Some(Input::Idle(is_idle)),
             _ => None,
         };
         incoming.into_iter().filter_map(admit).collect()

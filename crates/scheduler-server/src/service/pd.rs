@@ -54,7 +54,7 @@ pub struct PdService {
     start_timestamp_s: u64,
     security: Security,
     phase: watch::Receiver<Phase>,
-    pub(super) activity: Arc<super::activity::Activity>,
+    pub(super) activity: Arc<scheduler::ClusterActivity>,
     files: Arc<runtime::file_guard::FileGuard>,
     streams: Streams,
     leader_channel: members::LeaderChannel,

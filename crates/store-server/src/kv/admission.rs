@@ -17,16 +17,17 @@ use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::{admission::memory_quota::Connection, monitoring::metrics};
 use runtime::{Clock, wait::Wait};
 use storage::{Error, Storage};
-use store_control::admission::{
-    Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Rejection, Statistics, TICK, Work,
+use store_control::{
+    Activity,
+    admission::{
+        Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Rejection, Statistics, TICK, Work,
+    },
 };
 use tokio::sync::{Notify, oneshot};
 use types::{
     PeerId,
     sync::{Mutex, MutexGuard},
 };
-
-use crate::node::activity::Activity;
 
 /// The cost of one step of a background job, which handles a batch of keys.
 const BACKGROUND_STEP_COST: u64 = 32;

@@ -28,7 +28,7 @@ use store_control::{HealthMonitor, Sample};
 use transport::{Counter, Counters};
 use types::{
     HealthReport, Histogram,
-    health::{Problem, ProblemKind, SLOW_FSYNC},
+    health::{Problem, ProblemKind},
     sync::Mutex,
 };
 
@@ -227,18 +227,12 @@ impl HealthWatcher {
 
         let activity = self.health.admission.activity();
         let mut ticks = timer::ticks(INTERVAL);
-        let mut was_idle = false;
         loop {
             ticks.tick().await;
-            // Without a response, the checks run and report the cause.
             let state = self.scheduler.report_activity(activity.take_has_clients());
             let state = tokio::time::timeout(2 * INTERVAL, state).await;
-            let is_idle = matches!(state, Ok(Ok(state)) if state.is_idle);
-
-            activity.set_cluster_idle(is_idle);
-            if std::mem::replace(&mut was_idle, is_idle) != is_idle {
-                self.storage.raft().set_idle(is_idle);
-            }
+            let is_idle = state.ok().and_then(Result::ok).map(|state| state.is_idle);
+            activity.on_response(&self.storage, is_idle);
         }
     }
 
@@ -257,10 +251,9 @@ impl HealthWatcher {
             let may_probe = syncs == last_syncs && self.transport.get(Counter::Received) > 0;
             last_syncs = syncs;
 
-            // Without clients, probes only continue until a slow disk has proved fast again.
-            let is_suspect = self.health.report().disk_latency >= SLOW_FSYNC;
+            let latency = self.health.report().disk_latency;
             let must_probe =
-                may_probe && (is_suspect || !self.health.admission.activity().is_idle());
+                may_probe && self.health.admission.activity().needs_disk_probe(latency);
 
             // The log may be lost, so the engine saves what it has applied.
             let lacks_files = self.process.files.lacks_files();

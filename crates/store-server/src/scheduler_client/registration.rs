@@ -144,7 +144,7 @@ impl Registrar {
         interval: Duration,
         config: LiveConfig,
         reregister: Arc<Notify>,
-        activity: crate::node::activity::Activity,
+        activity: store_control::Activity,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use runtime::Clock;
 use storage::Storage;
+use store_control::Activity;
 use tokio::runtime::Handle;
-use types::{TimeStamp, sync::Mutex};
+use types::sync::Mutex;
 
 use super::mvcc_gc::learn_key_mode;
-use crate::{node::activity::Activity, scheduler_client::SchedulerClient, task::boxed};
+use crate::{scheduler_client::SchedulerClient, task::boxed};
 
 /// The cooldown after a scan, as a multiple of the scan's duration. Scanning a million locks is
 /// slow, and the cooldown limits scans to a tenth of one CPU core.
@@ -24,7 +25,6 @@ pub(crate) struct Resolver {
     clock: Arc<dyn Clock>,
     queue: Arc<Mutex<Queue>>,
     activity: Activity,
-    last_ts: Arc<Mutex<Option<TimeStamp>>>,
 }
 
 #[derive(Debug, Default)]
@@ -43,15 +43,7 @@ impl Resolver {
         activity: Activity,
     ) -> Resolver {
         let runtime = Handle::current();
-        Resolver {
-            storage,
-            scheduler,
-            runtime,
-            clock,
-            queue: Arc::default(),
-            activity,
-            last_ts: Arc::default(),
-        }
+        Resolver { storage, scheduler, runtime, clock, queue: Arc::default(), activity }
     }
 
     /// Starts a scan that the raftstore requested after tick `since`. The scan waits for the one in
@@ -81,24 +73,15 @@ impl Resolver {
         queue.next.take()
     }
 
-    /// Returns the timestamp for a scan. An idle cluster repeats the last one, because a new one makes
-    /// the scheduler write. A round proves for an older timestamp all that it proves for a new one.
-    async fn timestamp(&self) -> Option<TimeStamp> {
-        let mut ts = *self.last_ts.lock();
-        if ts.is_none() || !self.activity.is_idle() {
-            ts = self.storage.ts_to_resolve().await;
-            *self.last_ts.lock() = ts;
-        }
-        ts
-    }
-
     /// Runs one scan and returns its wall-clock duration, an upper bound on the CPU time that it
     /// used.
     async fn scan(&self, since: u64) -> Duration {
         if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
         }
-        let Some(ts) = self.timestamp().await else { return Duration::ZERO };
+        let Some(ts) = self.activity.ts_to_resolve(&self.storage).await else {
+            return Duration::ZERO;
+        };
         let storage = self.storage.clone();
         let start = self.clock.monotonic();
         match tokio::task::spawn_blocking(move || storage.resolve(since, ts)).await {

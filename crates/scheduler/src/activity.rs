@@ -17,19 +17,21 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(180);
 const CHECK_TIME: Duration = Duration::from_secs(2);
 
+/// The clients' activity, as one scheduler process has seen it. It is not replicated.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub struct ClusterActivity {
     has_clients: AtomicBool,
     active_until: Mutex<Option<Duration>>,
 }
 
-impl Activity {
+impl ClusterActivity {
     /// Records that a client has fetched a timestamp, or has sent a request to a store.
-    pub(crate) fn on_client(&self) {
+    pub fn on_client(&self) {
         self.has_clients.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_idle(&self, now: Duration) -> bool {
+    /// Returns whether the stores may pause their checks at the monotonic time `now`.
+    pub fn is_idle(&self, now: Duration) -> bool {
         let mut active_until = self.active_until.lock();
         let active_until = active_until.get_or_insert(now + IDLE_AFTER);
         if self.has_clients.swap(false, Ordering::Relaxed) {
@@ -47,7 +49,7 @@ mod tests {
 
     #[test]
     fn cluster_is_active_after_a_client_and_for_rare_checks() {
-        let activity = Activity::default();
+        let activity = ClusterActivity::default();
         let is_active = |second: &u64| !activity.is_idle(Duration::from_secs(*second));
         assert_eq!(Vec::from_iter((0..200).filter(is_active)), [0, 1, 2, 3, 4, 185, 186]);
 
