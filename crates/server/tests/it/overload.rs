@@ -16,7 +16,7 @@ use proto::{
 use server::Server;
 use testkit::http::http;
 use tonic::transport::Channel;
-use types::{ApiMode, Bytes};
+use types::{ApiMode, Bytes, marks::set_mutant};
 
 use crate::common::{cluster, cluster_with, context, metric, now, tikv};
 
@@ -198,8 +198,9 @@ fn has_failed(response: &PrewriteResponse) -> bool {
     response.errors.iter().any(|error| error.retryable.contains("TK5008"))
 }
 
-#[tokio::test]
-async fn only_callers_that_ask_fail_and_their_rollbacks_have_records() {
+/// Rolls back a prewrite that an overloaded store has rejected. Returns the response to a late copy
+/// of that prewrite.
+async fn prewrite_after_rollback() -> PrewriteResponse {
     let mut store = SmallStore::start().await;
     let failed = store.overload(&[]).await;
 
@@ -209,12 +210,26 @@ async fn only_callers_that_ask_fail_and_their_rollbacks_have_records() {
         keys: vec![failed.mutations[0].key.clone()],
         ..Default::default()
     };
-    let replies = call(&mut store.client, [Command::BatchRollback(rollback)]).await;
+
+    // A mutant is thread-local, and the bursts may have moved their connection to another thread.
+    let mut client = tikv(&store.server).await;
+    let replies = call(&mut client, [Command::BatchRollback(rollback)]).await;
     let [(_, Reply::BatchRollback(response))] = &replies[..] else { panic!("{replies:?}") };
     assert!(response.region_error.is_none() && response.error.is_none(), "{response:?}");
 
-    let late = store.send(&[failed]).await;
-    assert!(late[0].errors[0].conflict.is_some(), "{late:?}");
+    store.send(&[failed]).await.remove(0)
+}
+
+#[tokio::test]
+async fn only_callers_that_ask_fail_and_their_rollbacks_have_records() {
+    let is_blocked = |late: &PrewriteResponse| late.errors.iter().any(|it| it.conflict.is_some());
+    let late = prewrite_after_rollback().await;
+    assert!(is_blocked(&late), "{late:?}");
+
+    set_mutant(Some("admission_skips_rollback_record"));
+    let late = prewrite_after_rollback().await;
+    set_mutant(None);
+    assert!(!is_blocked(&late), "the rollback should have reached the mutant: {late:?}");
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use runtime::wait;
 use storage::Error;
 use store_control::admission::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 use tonic::metadata::MetadataMap;
-use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp, key::structure};
+use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp, key::structure, marks::mutant};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
@@ -150,6 +150,13 @@ impl KvService {
             self.reads().admission().activity().on_request();
             let mut work = call.work;
             self.reads().admission().observe(&mut work);
+
+            // A rollback of a rejected prewrite may wait, but its record must block a late prewrite.
+            let is_delayed = call.work.kind == Kind::Rollback && work.kind == Kind::Background;
+            if is_delayed && mutant!("admission_skips_rollback_record") {
+                return A::default();
+            }
+
             let (mut ticket, _fence) = match self.admit(call, &work).await {
                 Ok(guards) => guards,
                 Err(error) => return A::failed(&error),
