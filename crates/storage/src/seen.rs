@@ -5,7 +5,7 @@
 //! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
 //! persists a TSO timestamp periodically. No timestamp that the store sees exceeds the last
 //! persisted timestamp by more than [`UNPERSISTED_MAX`], unless the store has persisted an extended
-//! bound because its disk is slow or it is overloaded.
+//! bound because its disk is slow, it is overloaded, or it cannot reach the scheduler.
 
 use std::time::Duration;
 
@@ -83,9 +83,12 @@ fn load_bound(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
     Ok(bound_after_crash(load_persisted_ts(snapshot)?).max(extended.unwrap_or(TimeStamp::ZERO)))
 }
 
-/// Writes and returns a bound far above `ts`. The next [`persist_ts`] makes it durable.
+/// Writes and returns a bound far above `ts`. The next fsync makes it durable.
 pub(crate) fn extend_bound(engine: &dyn Engine, ts: TimeStamp) -> Result<TimeStamp> {
+    // An earlier bound may stem from a request that was ahead of the TSO.
     let bound = TimeStamp(ts.0.saturating_add(EXTENSION_MS << LOGICAL_BITS));
+    let bound = bound.max(load_bound(&*engine.snapshot()?)?);
+
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Meta, meta_key(RegionId(0), EXTENDED_BOUND), encode(bound));
     engine.write(batch)?;

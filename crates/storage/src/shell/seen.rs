@@ -64,7 +64,7 @@ impl Storage {
 
     fn persist_bound(&self, ts: TimeStamp, is_extended: bool) -> Result<()> {
         let engine = self.inner().replicated().engine();
-        if engine.is_waiting_for_space() || !engine.has_space_to_flush() {
+        if !self.has_space_to_persist() {
             self.warn_ts_not_persisted(
                 &engine::Error::DiskFull { path: "store data".into() }.into(),
             );
@@ -77,6 +77,21 @@ impl Storage {
         seen::persist_ts(engine, ts)?;
         limit.raise_persisted_bound(bound);
         Ok(())
+    }
+
+    /// Persists a bound far above `ts`, but not `ts` itself. A scheduler would take a persisted
+    /// timestamp that it has not allocated as proof that its log is stale.
+    pub(super) fn persist_extended_bound(&self, ts: TimeStamp) -> Result<()> {
+        let engine = self.inner().replicated().engine();
+        let bound = seen::extend_bound(engine, ts)?;
+        engine.sync()?;
+        self.inner().executor().ts_limit.raise_persisted_bound(bound);
+        Ok(())
+    }
+
+    pub(super) fn has_space_to_persist(&self) -> bool {
+        let engine = self.inner().replicated().engine();
+        !engine.is_waiting_for_space() && engine.has_space_to_flush()
     }
 
     /// Reports the current fsync latency, which decides how far ahead timestamps are reserved.

@@ -5,6 +5,9 @@
 //! into the future. To prevent this, the store tracks an upper limit on the timestamps that the TSO
 //! may have allocated. When a request's timestamp exceeds the limit, the store fetches a new TSO
 //! timestamp and checks again.
+//!
+//! The store also accepts no timestamp above the bound that it would report after a crash
+//! (`seen.rs`). That bound falls behind while the cluster is idle or the scheduler is unavailable.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -13,7 +16,11 @@ use std::{
 
 use runtime::{Clock, wait::Wait};
 use txn::KeyError;
-use types::{RegionError, TimeStamp, limits, timestamp::LOGICAL_BITS};
+use types::{
+    RegionError, TimeStamp, limits,
+    marks::{mutant, sometimes},
+    timestamp::LOGICAL_BITS,
+};
 
 use super::Storage;
 use crate::Result;
@@ -50,8 +57,8 @@ impl TsLimit {
     }
 
     /// Returns whether the TSO timestamp `now` is near or above the persisted bound, which happens
-    /// when the scheduler's clock jumps forward. In that case `now` must be persisted, or the store
-    /// could report too low a bound after a crash.
+    /// after an idle period, or when the scheduler's clock jumps forward. In that case `now` must be
+    /// persisted, or the store could report too low a bound after a crash.
     fn needs_persisting(&self, now: TimeStamp) -> bool {
         let persisted_bound = self.persisted_bound.load(Ordering::Relaxed);
         persisted_bound != 0 && now.0.saturating_add(AHEAD_MAX / 2) > persisted_bound
@@ -161,27 +168,56 @@ impl Storage {
     pub(super) async fn check_allocated(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
         let executor = self.inner().executor();
         let Some(timestamps) = &executor.timestamps else { return Ok(Ok(())) };
-        if executor.ts_limit.accepts(ts) {
+        if executor.ts_limit.accepts(ts) && !self.must_raise_bound(ts) {
             return Ok(Ok(()));
         }
 
-        // The limit may be out of date, so fetch a timestamp and check again.
+        // The limit or the bound may be out of date, so fetch a timestamp and check again.
         let clock = &*self.inner().replicated().clock;
         match Wait::Scheduler.on(timestamps.timestamp()).await {
             Ok(now) => {
                 let limit = Box::pin(self.observe_tso(now)).await?;
-                let is_accepted = executor.ts_limit.accepts(ts);
-                Ok(if is_accepted { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
+                if !executor.ts_limit.accepts(ts) {
+                    return Ok(Err(KeyError::InTheFuture { ts, limit }));
+                }
             }
             Err(reason) => {
                 // The scheduler is unavailable, so fall back to the local estimate.
-                if ts <= ahead_of(executor.ts_limit.estimate(clock)) {
-                    return Ok(Ok(()));
+                if ts > ahead_of(executor.ts_limit.estimate(clock)) {
+                    let reason = format!("failed to get a timestamp from the scheduler: {reason}");
+                    let retry_after = limits::RETRY_STOPPED_AFTER;
+                    return Err(RegionError::ServerIsBusy { reason, retry_after }.into());
                 }
-                let reason = format!("failed to get a timestamp from the scheduler: {reason}");
-                let retry_after = limits::RETRY_STOPPED_AFTER;
-                Err(RegionError::ServerIsBusy { reason, retry_after }.into())
             }
+        }
+
+        if self.must_raise_bound(ts) {
+            Box::pin(self.raise_bound(ts)).await?;
+        }
+        Ok(Ok(()))
+    }
+
+    /// Returns whether the store must persist a higher bound before it uses `ts`. A full disk
+    /// cannot, and still serves reads.
+    fn must_raise_bound(&self, ts: TimeStamp) -> bool {
+        let bound = self.inner().executor().ts_limit.persisted_bound();
+        let exceeds = ts > bound && bound != TimeStamp::ZERO && ts != TimeStamp::MAX;
+        exceeds && self.has_space_to_persist() && !mutant!("request_exceeds_persisted_bound")
+    }
+
+    /// Persists a bound above `ts`, which the TSO has not confirmed.
+    async fn raise_bound(&self, ts: TimeStamp) -> Result<()> {
+        let executor = self.inner().executor();
+        let _permit = executor.acquire_persist_permit().await;
+        if !self.must_raise_bound(ts) {
+            return Ok(());
+        }
+
+        sometimes!("storage: bound is raised without the TSO");
+        runtime::offload::enter_heavy().await;
+        match &executor.timestamps {
+            Some(timestamps) => timestamps.run_blocking(&|| self.persist_extended_bound(ts)),
+            None => self.persist_extended_bound(ts),
         }
     }
 }

@@ -105,13 +105,16 @@ fn read_is_repeatable_on_a_newer_snapshot() {
     );
 }
 
-/// A fake TSO that returns a fixed, settable timestamp.
+/// A fake TSO that returns a fixed, settable timestamp. It is unavailable while that is zero.
 #[derive(Default)]
 struct FakeTso(AtomicU64);
 
 impl TimestampOracle for FakeTso {
     fn timestamp(&self) -> TimestampFuture {
-        Box::pin(ready(Ok(TimeStamp(self.0.load(Ordering::Relaxed)))))
+        Box::pin(ready(match self.0.load(Ordering::Relaxed) {
+            0 => Err("the TSO is down".to_owned()),
+            ts => Ok(TimeStamp(ts)),
+        }))
     }
 }
 
@@ -132,6 +135,37 @@ fn reserved_timestamps_survive_crash_with_few_writes() {
 
     let after = Store::open(Arc::new(crashed), disk, clock, StorageOptions::default());
     assert_eq!(after.storage.seen().unwrap().timestamp_bound, at(1560));
+}
+
+#[test]
+fn read_timestamp_after_idle_period_survives_crash() {
+    let at = |seconds: u64| TimeStamp::compose(1000 * seconds, 0);
+    for (tso_at_read, persisted, bound) in [(1070, 1070, 1130), (0, 1000, 1370)] {
+        let engine = MemoryEngine::with_journal();
+        let tso = Arc::<FakeTso>::default();
+        let options = || StorageOptions { timestamps: Some(tso.clone()), ..Default::default() };
+        let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), options());
+        let read = |ts| {
+            let all = KeyRange::all();
+            store.release_and_wait(store.storage.txn_raise_max_ts(&all, ts)).unwrap().unwrap();
+        };
+
+        // The store then accepts timestamps up to 1075 s, but its bound is 1060 s.
+        store.storage.persist_seen(at(1000)).unwrap();
+        tso.0.store(at(1015).0, Ordering::Relaxed);
+        read(at(1015));
+
+        tso.0.store(at(tso_at_read).0, Ordering::Relaxed);
+        read(at(1070));
+
+        let disk = store.disk.clone();
+        let clock = store.clock.clone();
+        let crashed = engine.crash(&mut Rng::new(1));
+        drop(store);
+
+        let seen = Store::open(Arc::new(crashed), disk, clock, options()).storage.seen().unwrap();
+        assert_eq!((seen.timestamp, seen.timestamp_bound), (at(persisted), at(bound)));
+    }
 }
 
 #[test]
