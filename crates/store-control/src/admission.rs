@@ -10,7 +10,6 @@
 //! It drains [`Controller::next`] after every enqueue, release and tick.
 
 mod fair_queue;
-mod mutants;
 mod neighbours;
 mod queue;
 mod redirects;
@@ -24,7 +23,6 @@ mod work;
 
 use std::{net::IpAddr, time::Duration};
 
-pub use mutants::{CLUSTER_MUTANTS, MUTANTS};
 pub use scheduler::Now;
 use types::{PeerId, marks::mutant};
 pub use window::{Grant, Load};

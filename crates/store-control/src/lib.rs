@@ -5,6 +5,7 @@
 pub mod admission;
 mod disk;
 mod health;
+mod mutants;
 pub mod operator;
 mod registration;
 mod shell;
@@ -13,5 +14,6 @@ mod tests;
 
 pub use disk::{Reserve, SpaceLimits, log_bytes_max};
 pub use health::{Change, Condition, HealthMonitor, Sample};
+pub use mutants::{IDLE_MUTANTS, MUTANTS};
 pub use registration::Registration;
 pub use shell::{activity::Activity, lock_cleanup};

@@ -19,7 +19,6 @@ pub mod hash;
 pub mod large;
 pub mod mutants;
 pub mod nemesis;
-pub mod overload;
 pub mod panics;
 pub mod raft;
 pub mod report;

@@ -13,9 +13,8 @@ use allocator as _;
 use sim::{
     convergence::Clusters,
     etcd::Etcd,
-    overload::Overload,
     raft::RaftGroup,
-    store::{Feeds, Serializable, Stores},
+    store::{Feeds, Idle, Serializable, Stores},
 };
 
 /// Runs tinykv's cores in a deterministic simulation with fault injection.
@@ -61,8 +60,8 @@ enum Command {
         #[command(subcommand)]
         command: cli::Command,
     },
-    /// Simulates a surge of impatient clients against the stores' admission control.
-    Overload {
+    /// Simulates a cluster of stores with idle periods.
+    Idle {
         /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
@@ -94,7 +93,7 @@ fn main() -> ExitCode {
         Command::Serializable { command } => command.execute::<Serializable>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
-        Command::Overload { command } => command.execute::<Overload>(),
+        Command::Idle { command } => command.execute::<Idle>(),
         Command::BenchSchedulers { stores, regions, steps: true, .. } => {
             let stages = sim::large::steps::measure(stores.max(10), regions);
             println!("{:#}", serde_json::json!(stages));

@@ -5,10 +5,7 @@ use crate::runner::{self, Mutant, Seeds, Settings, Simulation};
 /// Seeds that have caught a mutant, unless seed 1 does. An outdated entry only costs a search.
 /// `sim mutants` prints the current seeds.
 const RECORDED_SEEDS: &[(&str, u64)] = &[
-    ("admission_blames_distance", 2),
     ("admission_fails_patient_callers", 2),
-    ("admission_hurries_rollbacks", 13),
-    ("admission_is_unfair", 2),
     ("admission_skips_rollback_record", 6),
     ("balancers_ignore_traffic", 3),
     ("busy_zone_is_skipped", 8),
@@ -32,6 +29,7 @@ const RECORDED_SEEDS: &[(&str, u64)] = &[
     ("moves_ignore_isolation", 8),
     ("operators_ignore_the_epoch", 4),
     ("placement_rules_are_ignored", 11),
+    ("request_exceeds_persisted_bound", 6),
     ("restart_skips_to_store_bound", 2),
     ("serializable_trusts_late_locks", 94),
     ("targets_ignore_constraints", 8),

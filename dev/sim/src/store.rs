@@ -9,7 +9,7 @@
 //! - `harness` holds the shared state outside the machines.
 //! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
 //!   workloads.
-//! - `feeds` defines a variant of the simulation with change feeds.
+//! - `feeds` defines a variant of the simulation with change feeds, and `run::idle` one with idle periods.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
 //! - `rules` sets placement rules, and checks that the cluster meets them.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
@@ -48,6 +48,7 @@ mod txn;
 mod world;
 
 pub use feeds::Feeds;
+pub use run::idle::Idle;
 pub use serializable::Serializable;
 pub use simulation::{LIVENESS_MUTANTS, Stores};
 
@@ -89,6 +90,8 @@ pub(crate) enum Action {
     CheckPhase,
     /// The admin asks for the health verdict.
     CheckStatus,
+    /// An idle period begins or ends.
+    Idle(run::idle::IdleAction),
 }
 
 impl From<NemesisAction> for Action {

@@ -29,8 +29,8 @@ pub(crate) enum World {
     Scheduler,
     /// A scheduler group with clients of its etcd API.
     Etcd,
-    /// A surge of clients against admission control.
-    Overload,
+    /// A cluster of stores with idle periods.
+    Idle,
 }
 
 /// A simulator run that exceeds this timeout is assumed to be stuck. It is long, because the run may
@@ -61,7 +61,7 @@ fn simulator(root: &Path, world: World) -> anyhow::Result<Command> {
         World::Serializable => Some("serializable"),
         World::Scheduler => Some("scheduler"),
         World::Etcd => Some("etcd"),
-        World::Overload => Some("overload"),
+        World::Idle => Some("idle"),
     });
     Ok(command)
 }

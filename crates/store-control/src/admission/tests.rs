@@ -1,8 +1,8 @@
 //! Tests the order, the time limits and the window of the controller.
 
-use std::net::SocketAddr;
+use std::{collections::VecDeque, net::SocketAddr, panic::catch_unwind};
 
-use types::TimeStamp;
+use types::{TimeStamp, marks::set_mutant};
 
 use super::*;
 
@@ -388,4 +388,62 @@ fn window_is_small_only_beside_light_clients() {
     assert!(final_window(50, BUSY) >= 200, "an equal client is not light");
     assert!(final_window(1, BUSY) <= 32);
     assert!(final_window(0, Load { has_light_clients: true, ..BUSY }) <= 32);
+}
+
+#[test]
+fn distant_replicas_and_slow_disks_cause_no_waits() {
+    // By Little's law, 1,000 writes per second that take 400 ms each need a window of 400.
+    const WRITES_PER_TICK: usize = 50;
+    const LATENCY_TICKS: u32 = 8;
+
+    let latency = TICK * LATENCY_TICKS;
+    for (measured, fsync) in [(Some(latency), Duration::ZERO), (None, latency / 2)] {
+        let mut controller = Controller::<()>::new(LIMITS);
+        let mut in_flight = VecDeque::<Vec<Grant>>::new();
+        for tick in 0..200 {
+            if tick >= LATENCY_TICKS {
+                for grant in in_flight.pop_front().unwrap() {
+                    controller.release(grant, measured);
+                }
+            }
+
+            let write = Work { arrival: TICK * tick, ..work(Kind::New, 0) };
+            let admit = |_| controller.try_admit(Lane::Write, &write);
+            in_flight.push_back((0..WRITES_PER_TICK).filter_map(admit).collect());
+            controller.tick(TICK * tick, Load { fsync, ..BUSY });
+        }
+
+        let admitted = Vec::from_iter(in_flight.iter().map(Vec::len));
+        assert_eq!(admitted, [WRITES_PER_TICK; LATENCY_TICKS as usize], "fsyncs of {fsync:?}");
+    }
+}
+
+#[test]
+fn surge_leaves_no_backlog() {
+    let mut lane = BusyLane::new(LIMITS);
+    for millis in 0..1000 {
+        lane.push("surge", Work { caller: Caller::Tikv, ..work(Kind::New, millis) });
+    }
+    assert_eq!(lane.rejected(1400).len(), 1000);
+
+    lane.controller.release(lane.grant.take().unwrap(), None);
+    assert!(lane.controller.try_admit(Lane::Read, &work(Kind::New, 1400)).is_some());
+}
+
+#[test]
+fn tests_catch_all_mutants() {
+    let cases: [(&str, fn()); 6] = [
+        ("admission_is_off", disk_window_follows_the_depth_of_the_disk),
+        ("admission_never_sheds", surge_leaves_no_backlog),
+        ("admission_has_no_favourites", shedding_stores_favour_the_same_transactions),
+        ("admission_is_unfair", light_client_overtakes_a_backlog),
+        ("admission_hurries_rollbacks", only_rollbacks_of_rejected_secondaries_are_delayed),
+        ("admission_blames_distance", distant_replicas_and_slow_disks_cause_no_waits),
+    ];
+    for (mutant, test) in cases {
+        set_mutant(Some(mutant));
+        let result = catch_unwind(test);
+        set_mutant(None);
+        assert!(result.is_err(), "the test of {mutant} passes with the mutant");
+    }
 }

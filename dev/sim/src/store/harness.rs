@@ -20,7 +20,8 @@ use super::{
     members::Members,
     options::Options,
     registration::Registrant,
-    txn::{FeedRecorder, SharedHistory, TxnPort},
+    schedulers::TsoFaults,
+    txn::{FeedRecorder, IdleMode, SharedHistory, TxnPort},
 };
 use crate::{
     rng::{Seed, index},
@@ -76,7 +77,8 @@ pub(super) struct Harness {
     pub(super) health: HealthChecker<Target>,
     /// The start of the latest `World::probe_timestamp` that has succeeded.
     pub(super) timestamp_served_at: Time,
-    pub(super) tso_may_lag_until: Time,
+    pub(super) tso_faults: TsoFaults,
+    pub(super) idle_mode: IdleMode,
     pub(super) engine_violations: Violations,
     /// Decides when a store handles several messages in one batch. `None` disables batching.
     pub(super) batching: Option<Rng>,
@@ -121,7 +123,8 @@ impl Harness {
             checker: Checker::default(),
             health: HealthChecker::default(),
             timestamp_served_at: 0,
-            tso_may_lag_until: 0,
+            tso_faults: TsoFaults::default(),
+            idle_mode: IdleMode::default(),
             engine_violations: Violations::default(),
             batching: Some(root.stream("mail")).filter(|rng| rng.clone().chance(0.3)),
             responses: Vec::new(),

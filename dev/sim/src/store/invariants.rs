@@ -76,7 +76,7 @@ pub(super) struct Checker {
     /// The current scheduler leader's first timestamp, as (leader process, leader's clock reading,
     /// timestamp).
     first_timestamp: Option<(ProcessId, Duration, TimeStamp)>,
-    /// How far timestamps may lag, because a scheduler's disk has recently been slow.
+    /// How far timestamps may lag, because a fault has kept their next window from being durable.
     pub(super) tso_lag_max: Duration,
     /// All IDs that the scheduler has issued.
     ids: BTreeSet<u64>,

@@ -142,6 +142,8 @@ pub(super) struct Options {
     pub(super) feed: Option<FeedWorkload>,
     /// Whether the clients run the serializable workloads.
     pub(super) has_serializable_txns: bool,
+    /// Whether the stores report their activity, so that the cluster can become idle.
+    pub(super) has_idle_periods: bool,
     /// Whether every store has either the shortest or the longest election timeout.
     has_extreme_timeouts: bool,
 }
@@ -234,6 +236,7 @@ impl Options {
             sickness: None,
             feed: None,
             has_serializable_txns: false,
+            has_idle_periods: false,
             has_extreme_timeouts: false,
         };
         options.sample_from_other_streams(seed, swarm);

@@ -29,7 +29,7 @@ use raftstore::{
 };
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
-use store_control::Registration;
+use store_control::{Activity, Registration};
 use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, StoreId};
 
 use self::{health::Health, pacing::Pacing};
@@ -118,6 +118,7 @@ pub(super) struct StoreProcess {
     /// `futures` holds the in-flight requests.
     pub(super) storage: Storage,
     admission: Rc<Admission>,
+    activity: Activity,
     driver: Driver,
     futures: Tasks,
     keys: encryption::DirKeys,
@@ -219,6 +220,7 @@ impl StoreProcess {
             storage,
             driver,
             admission: Admission::new(harness.port.clone(), harness.options.overload),
+            activity: Activity::default(),
             futures: Tasks::default(),
         })
     }
@@ -391,8 +393,14 @@ impl StoreProcess {
         self.storage.set_key_mode(harness.options.key_mode());
         let port = harness.port.clone();
         let interval = harness.options.persist_timestamp_interval;
-        let body = txn::record_seen(self.storage.clone(), port, interval);
+        let body = txn::record_seen(self.storage.clone(), self.activity.clone(), port, interval);
         self.futures.spawn(0, Box::pin(body));
+
+        if harness.options.has_idle_periods {
+            let port = harness.port.clone();
+            let body = txn::report_activity(self.storage.clone(), self.activity.clone(), port);
+            self.futures.spawn(0, Box::pin(body));
+        }
 
         if harness.options.overload.is_some() {
             let port = harness.port.clone();
@@ -456,8 +464,8 @@ impl StoreProcess {
                 | Output::ReportSplit { .. } => {}
                 Output::LeadersDrained { .. } => context.stop(),
                 Output::ScanLocks { since } => {
-                    let body = Box::pin(txn::resolve(self.storage.clone(), since));
-                    self.futures.spawn(0, body);
+                    let body = txn::resolve(self.storage.clone(), self.activity.clone(), since);
+                    self.futures.spawn(0, Box::pin(body));
                 }
                 Output::CheckReadTs { number, range, ts } => {
                     if self.driver.check_read_ts(&range, ts) {

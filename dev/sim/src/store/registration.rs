@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Returns true if `machine` and the scheduler leader can reach each other.
-    fn reaches_scheduler(&self, machine: MachineId) -> bool {
+    pub(super) fn reaches_scheduler(&self, machine: MachineId) -> bool {
         let scheduler = self.harness.scheduler();
         let is_blocked = |from, to| self.network.is_blocked(from, to);
         !is_blocked(machine, scheduler) && !is_blocked(scheduler, machine)

@@ -1,6 +1,7 @@
 //! The cluster scenario: the state of a run, and the actions of its clients, admin and nemesis.
 //! [`phases`] moves the run from chaos to its final checks.
 
+pub(super) mod idle;
 mod phases;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use runtime::Rng;
 use scheduler::{Error, RuleBundle};
 use types::RegionId;
 
-use self::phases::Phase;
+use self::{idle::IdlePeriod, phases::Phase};
 use super::{
     Action,
     clients::Clients,
@@ -75,6 +76,7 @@ pub(super) struct Cluster {
     liveness: Option<Liveness>,
     /// The time at which the clients paused, so that the regions hibernate before a lasting fault.
     idle_since: Option<Time>,
+    idle_period: IdlePeriod,
     status: Status,
     /// Whether the final history checks have already run.
     is_checked: bool,
@@ -108,12 +110,15 @@ impl Scenario for Cluster {
     type Node = Process;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
-        let (swarm, mut options) = sample(root, swarm, settings);
+        let (mut swarm, mut options) = sample(root, swarm, settings);
         if settings.has_feeds {
             options.add_feeds(root);
         }
         if settings.has_serializable_txns {
             options.add_serializable_txns(root);
+        }
+        if settings.has_idle_periods {
+            options.add_idle_periods(root, &mut swarm);
         }
         let stores = swarm.machines;
         let rules = Rules::sample(root, settings, stores, &mut options);
@@ -159,6 +164,7 @@ impl Scenario for Cluster {
             recovery: Recovery::default(),
             liveness: None,
             idle_since: None,
+            idle_period: IdlePeriod::new(root),
             status: Status::new(root.stream("status")),
             is_checked: false,
             swarm,
@@ -200,6 +206,9 @@ impl Scenario for Cluster {
         if self.options.replace_interval > 0 {
             self.reschedule(Action::ReplaceScheduler);
         }
+        if self.options.has_idle_periods {
+            self.schedule_idle_period();
+        }
         Ok(())
     }
 
@@ -228,6 +237,10 @@ impl Scenario for Cluster {
     }
 
     fn act(&mut self, action: Action) -> Verdict {
+        if self.postpone(action) {
+            return Ok(());
+        }
+
         match action {
             Action::Client(client) => self.clients.act(&mut self.world, client),
             Action::Timeout(client, token) => {
@@ -271,6 +284,7 @@ impl Scenario for Cluster {
             Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
             Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
             Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
+            Action::Idle(action) => self.on_idle_action(action),
             Action::CheckPhase => self.check_phase()?,
             Action::CheckStatus => {
                 if matches!(self.phase, Phase::Sick | Phase::All) {

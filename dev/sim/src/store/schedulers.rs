@@ -28,6 +28,25 @@ const TSO_LAG_MAX: Duration = Duration::from_secs(10);
 /// How long the lag may outlast the fault, because a slow write is still in flight.
 const TSO_CATCH_UP_TIME: Time = 15 * SECOND;
 
+/// The faults that can keep the next TSO window from being durable. Nothing else excuses a lag.
+#[derive(Debug, Default)]
+pub(super) struct TsoFaults {
+    /// The last time at which a scheduler's disk was slow.
+    slow_disk_at: Option<Time>,
+    /// The last time at which the leader was frozen, or lacked a responsive quorum.
+    leader_stuck_at: Option<Time>,
+}
+
+impl TsoFaults {
+    /// Returns how far timestamps may lag, given the start of the last successful probe.
+    fn lag_max(&self, now: Time, served_at: Time) -> Duration {
+        let is_disk_slow = self.slow_disk_at.is_some_and(|at| now < at + TSO_CATCH_UP_TIME);
+        let is_leader_stuck =
+            now > served_at + 2 * SECOND && self.leader_stuck_at.is_some_and(|at| at >= served_at);
+        if is_disk_slow || is_leader_stuck { TSO_LAG_MAX } else { Duration::ZERO }
+    }
+}
+
 impl SchedulerEnv for Process {
     const HAS_RESERVE: bool = true;
 
@@ -105,16 +124,7 @@ impl World {
     /// Requests a timestamp, and records its success in the harness.
     pub(super) fn probe_timestamp(&mut self) {
         let sent_at = self.now();
-        let mut disks = self.harness.schedulers().map(|machine| self.disk(machine).files());
-        if disks.any(|files| files.delay > 0 || files.free_at(sent_at) > sent_at) {
-            self.harness.tso_may_lag_until = sent_at + TSO_CATCH_UP_TIME;
-        }
-
-        // A window also stays pending while the leader is frozen or cut off from its group.
-        let is_stalled = sent_at > self.harness.timestamp_served_at + 2 * SECOND;
-        let may_lag = is_stalled || sent_at < self.harness.tso_may_lag_until;
-        self.harness.checker.tso_lag_max = if may_lag { TSO_LAG_MAX } else { Duration::ZERO };
-
+        self.update_tso_lag_max();
         self.call_scheduler(Box::new(move |core, now| {
             let respond = move |context: &mut ProcessContext<'_>| {
                 context.harness.timestamp_served_at =
@@ -122,6 +132,40 @@ impl World {
             };
             Some((core.tso(now, 1).ok()?.after, Box::new(respond)))
         }));
+    }
+
+    /// Samples the scheduler's faults, and tells the checker how far timestamps may lag.
+    pub(super) fn update_tso_lag_max(&mut self) {
+        let now = self.now();
+        let mut disks = self.harness.schedulers().map(|machine| self.disk(machine).files());
+        if disks.any(|files| files.delay > 0 || files.free_at(now) > now) {
+            self.harness.tso_faults.slow_disk_at = Some(now);
+        }
+        if self.is_scheduler_leader_stuck() {
+            self.harness.tso_faults.leader_stuck_at = Some(now);
+        }
+
+        let Harness { checker, tso_faults, timestamp_served_at, .. } = &mut self.harness;
+        checker.tso_lag_max = tso_faults.lag_max(now, *timestamp_served_at);
+    }
+
+    /// Returns true if the leader is frozen, or if too few members can respond to it.
+    fn is_scheduler_leader_stuck(&self) -> bool {
+        let leader = self.harness.scheduler();
+        let is_cut = |from, to| {
+            self.network.is_blocked(from, to) || self.network.is_clogged(self.now(), from, to)
+        };
+        let is_responsive = |&member: &MachineId| {
+            self.process(member).is_some()
+                && self.freeze_scope(member).is_none()
+                && self.harness.members.machine_being_replaced() != Some(member)
+                && !is_cut(leader, member)
+                && !is_cut(member, leader)
+        };
+
+        let followers = self.harness.schedulers().filter(|&member| member != leader);
+        let quorum = self.harness.options.schedulers / 2 + 1;
+        self.freeze_scope(leader).is_some() || 1 + followers.filter(is_responsive).count() < quorum
     }
 
     /// Tells each member its round trips to the others, as the server does once a second.
@@ -185,5 +229,31 @@ impl World {
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fault_excuses_lagging_timestamps() {
+        // The last probe that has succeeded started at 100 s.
+        for (slow_disk_at, leader_stuck_at, now, may_lag) in [
+            (None, None, 130, false),
+            (None, Some(99), 130, false),
+            (None, Some(101), 101, false),
+            (None, Some(101), 105, true),
+            (Some(90), None, 101, true),
+            (Some(90), None, 105, false),
+        ] {
+            let time = |seconds: u64| seconds * SECOND;
+            let faults = TsoFaults {
+                slow_disk_at: slow_disk_at.map(time),
+                leader_stuck_at: leader_stuck_at.map(time),
+            };
+            let lag_max = faults.lag_max(time(now), time(100));
+            assert_eq!(!lag_max.is_zero(), may_lag, "{faults:?} at {now} s");
+        }
     }
 }

@@ -48,9 +48,7 @@ impl Simulation for Stores {
         client::MUTANTS,
         scheduler::MUTANTS_WITH_STORES,
         engine::MUTANTS,
-        store_control::admission::CLUSTER_MUTANTS,
-        // The controller cannot acknowledge a request, so this mutant is in its driver.
-        &[("admission_skips_rollback_record", "a delayed rollback leaves no record")],
+        store_control::MUTANTS,
     ];
 
     fn run(seed: u64, settings: Settings) -> Run {

@@ -17,6 +17,7 @@
 //! | `jobs.rs` | Runs and checks long transactions, ingests, backups and flashbacks. |
 //! | `feed.rs` | Runs and checks change feeds. |
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
+//! | `idle.rs` | Reports the stores' activity, and checks their persisted timestamp bounds. |
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 //! | `serializability.rs` | Checks the reads of serializable transactions. |
@@ -27,6 +28,7 @@ mod extension;
 mod feed;
 mod gc;
 mod history;
+mod idle;
 mod isolation;
 mod jobs;
 mod lock_cleanup;
@@ -54,6 +56,7 @@ pub(super) use self::{
     feed::{FeedCall, FeedRecorder, FeedWorkload, serve_feed},
     gc::{GcOptions, record_seen, run_gc},
     history::SharedHistory,
+    idle::{IdleMode, report_activity},
     jobs::JobMix,
     lock_cleanup::clean_up_locks,
     server::{PinKeyMode, StoreTimestamps, resolve, serve},
@@ -109,6 +112,10 @@ pub(super) enum Effect {
     TimestampPersisted(StoreId, (Time, TimeStamp)),
     /// Records that a store has acknowledged the rollback of these keys.
     RolledBack(TimeStamp, Vec<Bytes>),
+    /// Records that a store has read or committed at this timestamp.
+    Served(StoreId, TimeStamp),
+    /// Reports a store's activity to the scheduler, and responds whether the cluster is idle.
+    ReportActivity { store: StoreId, has_clients: bool, reply: Sender<bool> },
     /// Crashes a client immediately.
     CrashClient(usize),
 }
@@ -192,8 +199,9 @@ impl Txns {
         }
     }
 
-    /// Starts all clients.
+    /// Starts all clients, also after [`Txns::stop`].
     pub(super) fn start(&mut self, world: &mut World) {
+        self.is_stopped = false;
         for _ in 0..self.options.txn_clients {
             self.spawn_client(world);
         }
@@ -333,23 +341,10 @@ impl Txns {
                 if let Some(machine) = world.harness.machine_of(store)
                     && !world.harness.schedulers().all(|to| world.network.is_blocked(machine, to))
                 {
-                    self.perform(world, Effect::Timestamp(reply));
+                    fetch_timestamp(world, reply, |_| {});
                 }
             }
-            Effect::Timestamp(_) if world.harness.is_rolled_back => {}
-            Effect::Timestamp(reply) => {
-                let known = world.harness.checker.latest_timestamp();
-                world.call_any_scheduler(Box::new(move |core, now| {
-                    let Response { value, after } = core.tso(now, 1).ok()?;
-                    let respond = move |context: &mut ProcessContext<'_>| {
-                        context.line(|| format!("issues timestamp {value}"));
-                        let issued_at = (context.pid(), now.monotonic);
-                        context.harness.checker.on_timestamp(value, known, issued_at);
-                        reply.send(value);
-                    };
-                    Some((after, Box::new(respond)))
-                }));
-            }
+            Effect::Timestamp(reply) => fetch_timestamp(world, reply, idle::on_client),
             Effect::SafePoint(target, reply) => {
                 let known = world.harness.safe_point;
                 world.call_any_scheduler(Box::new(move |core, now| {
@@ -403,6 +398,14 @@ impl Txns {
             Effect::RolledBack(start_ts, keys) => {
                 world.harness.history.lock().on_rollback_acknowledged(start_ts, keys)
             }
+            Effect::Served(store, ts) => {
+                if self.options.has_idle_periods {
+                    world.check_served_ts(store, ts);
+                }
+            }
+            Effect::ReportActivity { store, has_clients, reply } => {
+                world.report_activity(store, has_clients, reply);
+            }
             Effect::CrashClient(client) => {
                 self.futures.cancel(client);
                 if self.is_stopped {
@@ -436,4 +439,28 @@ impl Txns {
         let recorder = &mut *self.recorder.borrow_mut();
         isolation::check_all(&world.harness.history, (stored, safe_point), recorder, &self.keys)
     }
+}
+
+/// Fetches and checks a timestamp. `on_issued` runs on the scheduler that has issued it.
+fn fetch_timestamp(
+    world: &mut World,
+    reply: Sender<TimeStamp>,
+    on_issued: fn(&mut ProcessContext<'_>),
+) {
+    if world.harness.is_rolled_back {
+        return;
+    }
+
+    let known = world.harness.checker.latest_timestamp();
+    world.call_any_scheduler(Box::new(move |core, now| {
+        let Response { value, after } = core.tso(now, 1).ok()?;
+        let respond = move |context: &mut ProcessContext<'_>| {
+            context.line(|| format!("issues timestamp {value}"));
+            let issued_at = (context.pid(), now.monotonic);
+            context.harness.checker.on_timestamp(value, known, issued_at);
+            on_issued(context);
+            reply.send(value);
+        };
+        Some((after, Box::new(respond)))
+    }));
 }

@@ -176,6 +176,11 @@ impl Network {
         self.links[link].clogged_until = until;
     }
 
+    /// Returns true if the link delays a message that is sent at `now`.
+    pub fn is_clogged(&self, now: Time, from: usize, to: usize) -> bool {
+        now < self.links[self.link(from, to)].clogged_until
+    }
+
     fn arrival(&mut self, now: Time, from: usize, to: usize) -> Time {
         let options = &self.options;
         let mut delay = exponential(&mut self.rng, options.delay_mean);

@@ -2,9 +2,9 @@
 //! checks what clients see, and this file checks for how long.
 
 use sim::{
-    overload::Overload,
-    runner::{EngineKind, Scope, Scope::*, Settings, Sickness, Sickness::*, Simulation},
+    runner::{EngineKind, Mode, Scope, Scope::*, Settings, Sickness, Sickness::*, Simulation},
     store::Stores,
+    swarm::SECOND,
 };
 
 /// What a row promises, with durations in seconds. "About" allows a quarter more.
@@ -24,7 +24,7 @@ use Promise::*;
 /// The time that the clients need to find the new leaders, and to visit every region.
 const CLIENT_MS: u64 = 1_000;
 
-/// Overload has its own simulation, whose checker bounds the recovery time.
+/// Overload is no lasting fault. The server's tests in `overload.rs` check the recovery from it.
 const OVERLOAD_ROW: &str = "A store is [overloaded]";
 
 const ROWS: &[(&str, Sickness, Scope, Promise)] = &[
@@ -66,8 +66,19 @@ fn every_row_has_a_drill() {
 }
 
 #[test]
-fn overload_ends_soon_after_the_surge() {
-    assert_eq!(Overload::run(5, Overload::DEFAULT_SETTINGS).violation, None, "{OVERLOAD_ROW}");
+fn overload_only_delays_patient_callers() {
+    let settings = Settings {
+        engine: Some(EngineKind::Memory),
+        mode: Some(Mode::Safety),
+        ..Settings::with_chaos(10 * SECOND)
+    };
+
+    let has_both_rejections = (1..=40).any(|seed| {
+        let run = Stores::run(seed, settings);
+        assert_eq!(run.violation, None, "{OVERLOAD_ROW}: seed {seed}");
+        ["admission_resends", "admission_failures"].iter().all(|it| run.counts.contains_key(it))
+    });
+    assert!(has_both_rejections, "no seed has overloaded a store");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use sim::{
     mutants,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
-    store::{Feeds, LIVENESS_MUTANTS, Serializable, Stores},
+    store::{Feeds, Idle, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
 
@@ -203,6 +203,31 @@ fn anomalies_appear_only_under_snapshot_isolation() {
 #[test]
 fn serializable_simulation_catches_all_mutants() {
     assert_all_mutants_caught::<Serializable>(2, 200);
+}
+
+#[test]
+fn idle_simulation_is_deterministic() {
+    assert_deterministic::<Idle>(1, Idle::DEFAULT_SETTINGS);
+}
+
+#[test]
+fn idle_simulation_has_no_violations() {
+    let runs: Vec<_> = (1..=4).map(|seed| Idle::run(seed, Idle::DEFAULT_SETTINGS)).collect();
+    for run in &runs {
+        assert!(run.violation.is_none(), "seed {}: {:?}", run.seed, run.violation);
+    }
+
+    assert!(runs.iter().any(|run| run.probes.contains_key("idle: timestamp is not persisted")));
+    assert!(runs.iter().any(|run| run.counts.contains_key("rollbacks_after_idle_period")));
+}
+
+#[test]
+fn idle_simulation_catches_a_stale_bound_and_a_skipped_recovery() {
+    let names = [("request_exceeds_persisted_bound", ""), ("tso_recovery_is_skipped", "")];
+    let results = Vec::from_iter(mutants::test::<Idle>(&names, 1, 40, 1));
+    let properties: Vec<_> = results.iter().map(|mutant| mutant.property.as_deref()).collect();
+    let expected = ["the persisted bound covers served timestamps", "timestamps are monotonic"];
+    assert_eq!(properties, expected.map(Some), "{results:#?}");
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.

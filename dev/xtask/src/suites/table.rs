@@ -199,10 +199,10 @@ pub(crate) const SUITES: &[Suite] = &[
     })
     .scaled(150, 10_000, 3)
     .lane(Background),
-    Suite::new("sim-overload", Nightly, 1, "simulated surges", |root, budget| {
-        simulator::seeds(root, World::Overload, budget)
+    Suite::new("sim-idle", Nightly, 1, "simulated idle periods", |root, budget| {
+        simulator::seeds(root, World::Idle, budget)
     })
-    .scaled(50, 2_000, 4)
+    .scaled(100, 2_000, 4)
     .lane(Background),
     Suite::new("sim-feed", Nightly, 1, "simulated change feeds", |root, budget| {
         simulator::seeds(root, World::Feeds, budget)

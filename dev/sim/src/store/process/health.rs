@@ -80,17 +80,19 @@ impl StoreProcess {
     }
 
     fn sample(&mut self, now: Duration, context: &mut ProcessContext<'_>) -> Sample {
-        let mut new_probe = || (now, Duration::from_micros(disk_delay(context)));
-        let (started_at, latency) = self.health.disk_probe.unwrap_or_else(&mut new_probe);
-        let is_finished = now >= started_at + latency;
-        self.health.disk_probe =
-            Some(if is_finished { new_probe() } else { (started_at, latency) });
+        let needs_probe = self.activity.needs_disk_probe(self.health.monitor.report().disk_latency);
+        let mut new_probe =
+            || needs_probe.then(|| (now, Duration::from_micros(disk_delay(context))));
+        let probe = self.health.disk_probe.or_else(&mut new_probe);
+        let finished = probe.filter(|&(started_at, latency)| now >= started_at + latency);
+        let in_flight = probe.filter(|_| finished.is_none());
+        self.health.disk_probe = if finished.is_some() { new_probe() } else { in_flight };
         let is_engine_slow = context.disk.condition.engine_delay > 0 && self.is_applying;
 
         Sample {
             disk_space: self.health.disk_space,
-            fsync_latency: is_finished.then_some(latency),
-            fsync_age: if is_finished { Duration::ZERO } else { now.saturating_sub(started_at) },
+            fsync_latency: finished.map(|(_, latency)| latency),
+            fsync_age: in_flight.map_or(Duration::ZERO, |(start, _)| now.saturating_sub(start)),
             is_engine_stalled: is_engine_slow || context.disk.is_engine_waiting_for_space(),
             is_forwarded: context.disk.condition.relay_delay > 0,
             raftstore: self.store.health(),

@@ -33,6 +33,7 @@ impl StoreProcess {
         match event {
             Event::Txn(call) => {
                 context.line(|| format!("receives {call:?}"));
+                self.activity.on_request();
                 let port = context.harness.port.clone();
                 let body = txn::serve(self.storage.clone(), self.admission.clone(), port, *call);
                 self.futures.spawn(0, Box::pin(body));

@@ -7,6 +7,7 @@ use std::{
 };
 
 use storage::{GcPass, Storage};
+use store_control::Activity;
 use types::{TimeStamp, timestamp::LOGICAL_BITS};
 
 use super::{Effect, TxnPort, client::Client, port, workload::scan_all};
@@ -92,18 +93,22 @@ pub(super) async fn advance_safe_point(
 
 /// Makes a store periodically persist the latest issued timestamp, like the server's background
 /// task.
-pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, interval: Time) {
+pub(in crate::store) async fn record_seen(
+    storage: Storage,
+    activity: Activity,
+    port: TxnPort,
+    interval: Time,
+) {
     let store = storage.ident().store_id;
     loop {
         let requested_at = port.now();
-        if storage.has_transactions()
-            && let Some(ts) = storage.ts_to_resolve().await
-        {
+        if let Some(ts) = activity.ts_to_persist(&storage).await {
             match storage.persist_seen(ts) {
                 // The driver stops the store, and checks that a fault explains the failure.
                 Err(storage::Error::Engine(_)) => return,
                 result => result.expect("only the engine should fail"),
             }
+            activity.on_persisted();
             port.emit(Effect::TimestampPersisted(store, (requested_at, ts)));
         }
         port.sleep(interval).await;

@@ -15,11 +15,12 @@ use storage::{
     KeyModePinner, LockWaitEnv, PinKeyModeFuture, ReadTarget, Storage, TimestampFuture,
     TimestampOracle, WaitFuture, user_range,
 };
+use store_control::Activity;
 use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
 use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, StoreId, TimeStamp};
 
 use super::{
-    Admission, CallError, Effect, Extension, TxnCall, TxnPort, feed::scratch::raw_key, port,
+    Admission, CallError, Effect, Extension, TxnCall, TxnPort, feed::scratch::raw_key, idle, port,
 };
 use crate::{counts::count, world::Time};
 
@@ -79,18 +80,21 @@ pub(in crate::store) async fn serve(
     };
     let Ok(response) = response else { return };
 
-    if let (Command::Rollback { keys, start_ts }, Extension::None) = (command, extension)
-        && response.as_ref().is_ok_and(|response| response.errors.is_empty())
-    {
-        port.emit(Effect::RolledBack(start_ts, keys));
+    if extension == Extension::None && response.as_ref().is_ok_and(|it| it.errors.is_empty()) {
+        if let Some(ts) = idle::served_ts(&context, &command) {
+            port.emit(Effect::Served(storage.ident().store_id, ts));
+        }
+        if let Command::Rollback { keys, start_ts } = command {
+            port.emit(Effect::RolledBack(start_ts, keys));
+        }
     }
     reply.send(response.map_err(CallError::Store));
 }
 
 /// Fetches a timestamp and runs the lock scan that advances the store's resolved timestamps.
 /// `since` is the tick at which the store core requested the scan.
-pub(in crate::store) async fn resolve(storage: Storage, since: u64) {
-    if let Some(ts) = storage.ts_to_resolve().await {
+pub(in crate::store) async fn resolve(storage: Storage, activity: Activity, since: u64) {
+    if let Some(ts) = activity.ts_to_resolve(&storage).await {
         match storage.resolve(since, ts) {
             // The driver stops the store, and checks that a fault explains the failure.
             Err(storage::Error::Engine(_)) => {}
