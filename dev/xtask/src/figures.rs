@@ -2,9 +2,11 @@
 //!
 //! `catalog.rs` defines the figures, `tools.rs` runs the programs that measure them, and
 //! `results.rs` keeps each result with its commit. `pages.rs` generates the tables from those
-//! results. Only a full-scale run of a committed release build is ever published.
+//! results. Only a full-scale run of a committed release build is ever published. The release run
+//! compares each figure with a fixed value in `floors.rs`, and never with an earlier result.
 
 mod catalog;
+mod floors;
 mod pages;
 mod results;
 #[cfg(test)]
@@ -89,8 +91,7 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
     measured.and(write_pages(root))
 }
 
-/// Runs all benchmarks. Fails if a figure is missing, or is worse than its recorded value by more
-/// than its tolerance.
+/// Runs all benchmarks. Fails if a figure is missing, or misses its floor.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
     let commit = measured_commit(root)?;
     let tools = Tools { root, prebuilt: None };
@@ -101,15 +102,14 @@ pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
     write_pages(root)?;
     Ok(Executed::new(
         benchmarks.len() as u64,
-        format!("benchmarks without a regression, recorded in {RESULTS}"),
+        format!("benchmarks that meet their floors, recorded in {RESULTS}"),
     ))
 }
 
-/// Compares each benchmark with its record. Replaces the records only if all pass, so that a retry
-/// meets the same gates.
+/// Compares each benchmark with its floors. Replaces the records only if all pass.
 ///
 /// Until then, the file `progress` keeps the benchmarks that have passed. A retry skips those, unless
-/// the product or their command has changed.
+/// the product or their command has changed, or they miss a raised floor.
 fn check_all(
     root: &Path,
     commit: &str,
@@ -124,12 +124,13 @@ fn check_all(
         if let Ok(record) = passed.get(benchmark.name)
             && record.command == benchmark.command()
             && git::has_same_product(root, &record.commit)
+            && results::misses(benchmark, &record.values)?.is_empty()
         {
             println!("passed in an earlier attempt at {}", record.commit);
             return Ok(());
         }
 
-        let runs = results.check(benchmark, || measure(benchmark))?;
+        let runs = results::check(benchmark, || measure(benchmark))?;
         git::check_unchanged(root, commit)?;
         passed.record(benchmark, commit.to_owned(), &runs)?;
         passed.write(progress)

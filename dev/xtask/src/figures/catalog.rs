@@ -1,4 +1,4 @@
-//! The published figures: how each one is measured, labelled and judged.
+//! The published figures: how each one is measured and labelled. `floors.rs` judges them.
 //!
 //! The benchmarks take a third of the shortest release run, so add only figures that a reader needs.
 
@@ -47,51 +47,22 @@ pub(super) struct Unit {
     pub suffix: &'static str,
     /// Converts the tool's value to the published unit.
     pub divisor: f64,
-    pub tolerance: Tolerance,
+    /// Otherwise, zero only means that the tool has measured nothing.
+    pub can_be_zero: bool,
 }
 
-/// The worst value that is not a regression, in terms of the recorded value.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Tolerance {
-    AtLeastTimes(f64),
-    AtMostTimes(f64),
-    /// For a difference near zero, where a factor means nothing.
-    Plus(f64),
-    /// Not a gate, because the figure measures another product.
-    Baseline,
-}
-
-// Sizes and the ratios of interleaved rounds hardly depend on the machine's speed.
-const SPEEDUP: Unit = unit("×", Tolerance::AtLeastTimes(0.75));
-const COST: Unit = size("×");
+const RATIO: Unit = unit("×");
 
 /// The successful operations in a surge, relative to the capacity.
-const GOODPUT: Unit = unit("×", Tolerance::AtLeastTimes(0.67));
+const GOODPUT: Unit = Unit { can_be_zero: true, ..RATIO };
 
 /// The time after a surge, in steps of 5 s, until a normal load has been served.
-const RECOVERY: Unit = unit(" s", Tolerance::AtMostTimes(2.0));
+const RECOVERY: Unit = unit(" s");
 
-/// A tail latency, or a ratio of two. Each rests on a few requests.
-const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
+const OUTAGE: Unit = Unit { divisor: 1e3, ..unit(" s") };
 
-/// An outage, which the randomized election timeout dominates.
-const OUTAGE: Unit = Unit { divisor: 1e3, ..unit(" s", Tolerance::AtMostTimes(1.5)) };
-
-const fn size(suffix: &'static str) -> Unit {
-    unit(suffix, Tolerance::AtMostTimes(1.25))
-}
-
-// The speed of a shared machine varies by a factor of two.
-const fn time(suffix: &'static str) -> Unit {
-    unit(suffix, Tolerance::AtMostTimes(2.0))
-}
-
-const fn throughput(suffix: &'static str) -> Unit {
-    unit(suffix, Tolerance::AtLeastTimes(0.5))
-}
-
-const fn unit(suffix: &'static str, tolerance: Tolerance) -> Unit {
-    Unit { suffix, divisor: 1.0, tolerance }
+const fn unit(suffix: &'static str) -> Unit {
+    Unit { suffix, divisor: 1.0, can_be_zero: false }
 }
 
 /// The label, key and unit of a row or a column.
@@ -101,75 +72,74 @@ type Line<'a> = (&'static str, &'a str, Unit);
 #[rustfmt::skip]
 const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
     ("puts", Tool::GatesWithEtcd, &[
-        ("p50 with one client", "puts.p50_ratio", COST),
-        ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", TAIL),
+        ("p50 with one client", "puts.p50_ratio", RATIO),
+        ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", RATIO),
     ]),
     ("storage", Tool::Gates, &[
-        ("Load: write amplification", "storage.load_amplification", COST),
-        ("Load: disk usage relative to live data", "storage.load_disk_ratio", COST),
-        ("Load: throughput", "storage.load_per_s", throughput(" puts/s")),
-        ("Overwrite: write amplification", "storage.overwrite_amplification", COST),
-        ("Overwrite: disk usage relative to live data", "storage.overwrite_disk_ratio", COST),
-        ("Overwrite: throughput", "storage.overwrite_per_s", throughput(" puts/s")),
-        ("Disk usage after the deletion", "storage.deleted_disk_mib", size(" MiB")),
-        ("Peak resident memory", "storage.peak_mib", size(" MiB")),
+        ("Load: write amplification", "storage.load_amplification", RATIO),
+        ("Load: disk usage relative to live data", "storage.load_disk_ratio", RATIO),
+        ("Load: throughput", "storage.load_per_s", unit(" puts/s")),
+        ("Overwrite: write amplification", "storage.overwrite_amplification", RATIO),
+        ("Overwrite: disk usage relative to live data", "storage.overwrite_disk_ratio", RATIO),
+        ("Overwrite: throughput", "storage.overwrite_per_s", unit(" puts/s")),
+        ("Disk usage after the deletion", "storage.deleted_disk_mib", unit(" MiB")),
+        ("Peak resident memory", "storage.peak_mib", unit(" MiB")),
     ]),
     ("backup", Tool::Gates, &[
-        ("Backup throughput", "backup.mb_per_s", throughput(" MB/s")),
-        ("Put p99 latency during a backup, relative to none", "backup.p99_ratio", TAIL),
-        ("Restore throughput", "backup.restore_mb_per_s", throughput(" MB/s")),
+        ("Backup throughput", "backup.mb_per_s", unit(" MB/s")),
+        ("Put p99 latency during a backup, relative to none", "backup.p99_ratio", RATIO),
+        ("Restore throughput", "backup.restore_mb_per_s", unit(" MB/s")),
     ]),
     ("serializable", Tool::Gates, &[
-        ("Throughput", "serializable.throughput_ratio", SPEEDUP),
-        ("CPU", "serializable.cpu_ratio", COST),
+        ("Throughput", "serializable.throughput_ratio", RATIO),
+        ("CPU", "serializable.cpu_ratio", RATIO),
     ]),
     ("idle", Tool::Gates, &[
-        ("Memory per idle replica", "idle.kib_per_replica", size(" KiB")),
-        ("Idle CPU of all stores, as a share of one core", "idle.cpu_percent", time("%")),
-        ("First read after `kill -9` of all stores", "idle.first_read_s", time(" s")),
+        ("Memory per idle replica", "idle.kib_per_replica", unit(" KiB")),
+        ("Idle CPU of all stores, as a share of one core", "idle.cpu_percent", unit("%")),
+        ("First read after `kill -9` of all stores", "idle.first_read_s", unit(" s")),
     ]),
     ("idle-writes", Tool::Gates, &[
-        // A few one-time writes can double so small a value.
         ("Disk writes per store and minute", "idle_writes.kib_per_minute",
-            unit(" KiB", Tolerance::Plus(50.0))),
+            Unit { can_be_zero: true, ..unit(" KiB") }),
     ]),
     ("replica", Tool::Gates, &[
-        ("Transfer throughput", "replica.mb_per_s", throughput(" MB/s")),
-        ("Put p99 latency during the move, relative to none", "replica.p99_ratio", TAIL),
+        ("Transfer throughput", "replica.mb_per_s", unit(" MB/s")),
+        ("Put p99 latency during the move, relative to none", "replica.p99_ratio", RATIO),
     ]),
     ("watches", Tool::Gates, &[
         ("Watch of 1,000 regions: commit to watcher, p50",
-            "watches.p50_ms_1000_regions", time(" ms")),
+            "watches.p50_ms_1000_regions", unit(" ms")),
         ("Idle watch of 5,000 regions: added CPU of client and servers", "watches.idle_cores",
-            unit(" cores", Tolerance::Plus(0.02))),
+            Unit { can_be_zero: true, ..unit(" cores") }),
     ]),
     ("watchers", Tool::Gates, &[
-        ("10,000 HTTP watchers: peak memory of the scheduler", "watchers.peak_mib", size(" MiB")),
+        ("10,000 HTTP watchers: peak memory of the scheduler", "watchers.peak_mib", unit(" MiB")),
         ("10,000 HTTP watchers: commit to the last one", "watchers.last_ms",
-            Unit { divisor: 1e3, ..time(" s") }),
+            Unit { divisor: 1e3, ..unit(" s") }),
     ]),
     ("changes", Tool::Gates, &[
-        ("Largest lag of the backup's checkpoint", "changes.lag_s", time(" s")),
+        ("Largest lag of the backup's checkpoint", "changes.lag_s", unit(" s")),
         ("Write throughput relative to a cluster without a backup",
-            "changes.throughput_ratio", SPEEDUP),
+            "changes.throughput_ratio", RATIO),
     ]),
     ("neighbors", Tool::Gates, &[
         ("Peak memory of the store", "neighbors.peak_mib",
-            Unit { divisor: 1024.0, ..size(" GiB") }),
+            Unit { divisor: 1024.0, ..unit(" GiB") }),
         // The p99 of an idle store varies severalfold between runs, and would dominate a ratio.
-        ("Get p99 latency", "neighbors.gets_p99_ms", Unit { suffix: " ms", ..TAIL }),
-        ("Put p99 latency", "neighbors.puts_p99_ms", Unit { suffix: " ms", ..TAIL }),
+        ("Get p99 latency", "neighbors.gets_p99_ms", unit(" ms")),
+        ("Put p99 latency", "neighbors.puts_p99_ms", unit(" ms")),
     ]),
     ("tls", Tool::Gates, &[
-        ("TLS: gets", "tls.gets.throughput_ratio", SPEEDUP),
-        ("TLS: batched gets", "tls.batched_gets.throughput_ratio", SPEEDUP),
-        ("TLS: puts", "tls.puts.throughput_ratio", SPEEDUP),
-        ("TLS: batched puts", "tls.batched_puts.throughput_ratio", SPEEDUP),
+        ("TLS: gets", "tls.gets.throughput_ratio", RATIO),
+        ("TLS: batched gets", "tls.batched_gets.throughput_ratio", RATIO),
+        ("TLS: puts", "tls.puts.throughput_ratio", RATIO),
+        ("TLS: batched puts", "tls.batched_puts.throughput_ratio", RATIO),
     ]),
     ("encryption", Tool::Gates, &[
         ("Encryption at rest: gets that exceed the cache",
-            "encryption.uncached_gets.throughput_ratio", SPEEDUP),
-        ("Encryption at rest: puts", "encryption.puts.throughput_ratio", SPEEDUP),
+            "encryption.uncached_gets.throughput_ratio", RATIO),
+        ("Encryption at rest: puts", "encryption.puts.throughput_ratio", RATIO),
     ]),
 ];
 
@@ -193,9 +163,9 @@ fn scans(scale: Scale) -> Benchmark {
         ("Grouped sums, like query 1 of TPC-H", "group"),
     ];
     let columns = [
-        ("tinykv", ".tinykv_ns", time(" ns")),
-        ("PostgreSQL", ".postgres_ns", unit(" ns", Tolerance::Baseline)),
-        ("Relative CPU", ".cpu_ratio", COST),
+        ("tinykv", ".tinykv_ns", unit(" ns")),
+        ("PostgreSQL", ".postgres_ns", unit(" ns")),
+        ("Relative CPU", ".cpu_ratio", RATIO),
     ];
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(400_000, 10_000));
     Benchmark { name: "scans", tool: Tool::Scans, arguments, figures: grid(&rows, &columns) }
@@ -203,10 +173,10 @@ fn scans(scale: Scale) -> Benchmark {
 
 fn cold_reads(scale: Scale) -> Benchmark {
     let figures = list(&[
-        ("Gets, one client", "single", SPEEDUP),
-        ("Gets, 32 clients", "concurrent", SPEEDUP),
-        ("Gets of 50 keys, one client", "batch", SPEEDUP),
-        ("Half gets and half updates, 32 clients", "mixed", SPEEDUP),
+        ("Gets, one client", "single", RATIO),
+        ("Gets, 32 clients", "concurrent", RATIO),
+        ("Gets of 50 keys, one client", "batch", RATIO),
+        ("Half gets and half updates, 32 clients", "mixed", RATIO),
     ]);
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(800_000, 10_000));
     Benchmark { name: "cold-reads", tool: Tool::Disk, arguments, figures }
@@ -225,10 +195,10 @@ fn etcd(scale: Scale) -> Benchmark {
         ("Transactions that write 10 keys", "txn-put10"),
     ];
     let columns = [
-        ("Throughput, 1 region", ".1_regions.uniform.throughput_ratio", SPEEDUP),
-        ("CPU, 1 region", ".1_regions.uniform.cpu_ratio", COST),
-        ("Throughput, 1,000 regions", &format!("{many}.throughput_ratio"), SPEEDUP),
-        ("CPU, 1,000 regions", &format!("{many}.cpu_ratio"), COST),
+        ("Throughput, 1 region", ".1_regions.uniform.throughput_ratio", RATIO),
+        ("CPU, 1 region", ".1_regions.uniform.cpu_ratio", RATIO),
+        ("Throughput, 1,000 regions", &format!("{many}.throughput_ratio"), RATIO),
+        ("CPU, 1,000 regions", &format!("{many}.cpu_ratio"), RATIO),
     ];
     let rounds = scale.pick("-rounds 5 -duration 3s", "-rounds 1 -duration 1s -warmup 0s");
     let arguments = format!("{rounds} -regions 1,{regions} -keys uniform");
@@ -255,8 +225,8 @@ fn overload(scale: Scale) -> Benchmark {
         ("Goodput, failing fast: raw writes of 10 keys", "raw_batches.fail_fast.goodput", GOODPUT),
         ("Goodput, failing fast: transfers", "transfers.fail_fast.goodput", GOODPUT),
         ("Goodput, failing fast: transactions of 10 keys", "wide_txns.fail_fast.goodput", GOODPUT),
-        ("A light client's median get latency, relative to alone", "light.get_ratio", time("×")),
-        ("A light client's median put latency, relative to alone", "light.put_ratio", time("×")),
+        ("A light client's median get latency, relative to alone", "light.get_ratio", RATIO),
+        ("A light client's median put latency, relative to alone", "light.put_ratio", RATIO),
     ]);
     let arguments =
         format!("-overload {}", scale.pick("-rounds 3 -duration 5s", "-rounds 1 -duration 1s"));
@@ -267,8 +237,8 @@ fn python(scale: Scale) -> Benchmark {
     let rows =
         [("1 thread", "1_threads"), ("8 threads", "8_threads"), ("8 asyncio tasks", "8_tasks")];
     let columns = [
-        ("tinykv", ".tinykv_per_s", throughput("/s")),
-        ("tikv-client 0.0.4", ".tikv_client_per_s", unit("/s", Tolerance::Baseline)),
+        ("tinykv", ".tinykv_per_s", unit("/s")),
+        ("tikv-client 0.0.4", ".tikv_client_per_s", unit("/s")),
     ];
     let arguments = scale.rounds().to_owned();
     Benchmark { name: "python", tool: Tool::Python, arguments, figures: grid(&rows, &columns) }
@@ -340,25 +310,5 @@ impl Figure {
     /// Returns the key of the figure in the results of its benchmark.
     pub(super) fn name(&self) -> String {
         self.column.map_or_else(|| self.row.to_owned(), |column| format!("{}: {column}", self.row))
-    }
-}
-
-impl Tolerance {
-    /// Returns true if even the worst possible value would pass, so that the gate checks nothing.
-    pub(super) fn is_vacuous(self, recorded: f64) -> bool {
-        match self {
-            Tolerance::AtLeastTimes(_) => self.accepts(recorded, 0.0),
-            Tolerance::AtMostTimes(_) | Tolerance::Plus(_) => self.accepts(recorded, f64::MAX),
-            Tolerance::Baseline => false,
-        }
-    }
-
-    pub(super) fn accepts(self, recorded: f64, value: f64) -> bool {
-        match self {
-            Tolerance::AtLeastTimes(factor) => value >= recorded * factor,
-            Tolerance::AtMostTimes(factor) => value <= recorded * factor,
-            Tolerance::Plus(margin) => value <= recorded + margin,
-            Tolerance::Baseline => true,
-        }
     }
 }

@@ -1,15 +1,17 @@
 //! Generates the tables of the README and the manual from the recorded results.
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
-//! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`].
+//! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`],
+//! and `floors` for their floors.
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::{
     RESULTS,
     catalog::{self, Benchmark, Figure, Scale},
+    floors::{self, Gate},
     results::{Record, Results},
 };
 
@@ -46,7 +48,11 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
     for block in blocks.split(START) {
         let (names, rest) = block.split_once(" -->").context("a table's marker is not closed")?;
         let (_, tail) = rest.split_once(END).with_context(|| format!("{names} lacks {END}"))?;
-        let table = if names == "headlines" { headlines(results)? } else { table(names, results)? };
+        let table = match names {
+            "headlines" => headlines(results)?,
+            "floors" => headline_floors()?,
+            _ => table(names, results)?,
+        };
         text += &format!("{START}{names} -->\n\n{table}\n{END}{tail}");
     }
     Ok(text)
@@ -87,6 +93,21 @@ fn headlines(results: &Results) -> anyhow::Result<String> {
         for figure in find(name)?.figures.iter().filter(|figure| figure.column == column) {
             table +=
                 &format!("| {peer} | {} | {} |\n", figure.row, cell(results.get(name)?, figure)?);
+            peer = "";
+        }
+    }
+    Ok(table)
+}
+
+fn headline_floors() -> anyhow::Result<String> {
+    let mut table = "| Beside | Workload | Floor | Reason |\n|---|---|---|---|\n".to_owned();
+    for (mut peer, name, column) in HEADLINES {
+        for figure in find(name)?.figures.iter().filter(|figure| figure.column == column) {
+            let (Gate::AtLeast(min), reason) = floors::find(name, &figure.name()) else {
+                bail!("the headline figure \"{}\" has no floor", figure.name());
+            };
+            table +=
+                &format!("| {peer} | {} | {min}{} | {reason} |\n", figure.row, figure.unit.suffix);
             peer = "";
         }
     }

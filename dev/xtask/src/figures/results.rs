@@ -1,4 +1,4 @@
-//! The recorded results, and their comparison with a new measurement.
+//! The recorded results, and the comparison of a measurement with the floors.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::catalog::{Benchmark, Figure};
+use super::{
+    catalog::{Benchmark, Figure},
+    floors,
+};
 
 /// Measured values, by [`Figure::name`].
 pub(super) type Values = BTreeMap<String, f64>;
@@ -26,7 +29,7 @@ pub(super) struct Record {
     pub cores: usize,
     /// Each value is the median of this many runs of the command.
     pub runs: usize,
-    values: Values,
+    pub values: Values,
     /// Covers the other fields, and so reveals an edit by hand.
     checksum: String,
 }
@@ -39,12 +42,7 @@ impl Record {
 
     pub(super) fn value(&self, figure: &Figure) -> anyhow::Result<f64> {
         let name = figure.name();
-        let value = *self.values.get(&name).with_context(|| format!("\"{name}\" has no record"))?;
-        ensure!(
-            !figure.unit.tolerance.is_vacuous(value),
-            "the gate of \"{name}\" cannot fail with a record of {value}"
-        );
-        Ok(value)
+        self.values.get(&name).copied().with_context(|| format!("\"{name}\" has no record"))
     }
 }
 
@@ -69,8 +67,7 @@ impl Results {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Replaces the record of `benchmark` with the medians of `runs`. Rejects a value against which
-    /// no later run could fail.
+    /// Replaces the record of `benchmark` with the medians of `runs`.
     pub(super) fn record(
         &mut self,
         benchmark: &Benchmark,
@@ -91,7 +88,6 @@ impl Results {
             values.sort_by(f64::total_cmp);
             let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
             record.values.insert(figure.name(), round(median));
-            record.value(figure)?;
         }
 
         record.checksum = record.compute_checksum();
@@ -113,48 +109,44 @@ impl Results {
             format!("{benchmark} has no record; run `cargo xtask figures {benchmark}`")
         })
     }
+}
 
-    /// Returns the runs of `benchmark`, unless a figure is missing or has regressed.
-    ///
-    /// Among dozens of figures, noise often spoils one. A figure therefore counts as a regression
-    /// only if a second call of `measure` confirms it. An error is never retried.
-    pub(super) fn check(
-        &self,
-        benchmark: &Benchmark,
-        mut measure: impl FnMut() -> anyhow::Result<Values>,
-    ) -> anyhow::Result<Vec<Values>> {
-        let first = measure()?;
-        let suspected = self.regressions(benchmark, &first)?;
-        if suspected.is_empty() {
-            return Ok(vec![first]);
-        }
-
-        println!("measuring again to confirm {suspected:?}");
-        let second = measure()?;
-        let mut confirmed = self.regressions(benchmark, &second)?;
-        confirmed.retain(|name, _| suspected.contains_key(name));
-        ensure!(confirmed.is_empty(), "regressed in two runs: {confirmed:?}");
-        Ok(vec![first, second])
+/// Returns the runs of `benchmark`, unless a figure is missing or misses its floor.
+///
+/// Among dozens of figures, noise often spoils one. Two more runs can outvote the first one, if both
+/// meet every floor. The recorded medians then meet the floors too. An error is never retried.
+pub(super) fn check(
+    benchmark: &Benchmark,
+    mut measure: impl FnMut() -> anyhow::Result<Values>,
+) -> anyhow::Result<Vec<Values>> {
+    let mut runs = vec![measure()?];
+    let first = misses(benchmark, &runs[0])?;
+    if first.is_empty() {
+        return Ok(runs);
     }
 
-    /// Describes each value that is outside its tolerance, by the figure's name.
-    fn regressions(
-        &self,
-        benchmark: &Benchmark,
-        values: &Values,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
-        let record = self.get(benchmark.name)?;
-        let mut regressions = BTreeMap::new();
-        for figure in &benchmark.figures {
-            let name = figure.name();
-            let recorded = record.value(figure)?;
-            let value = *values.get(&name).with_context(|| format!("\"{name}\" is missing"))?;
-            if !figure.unit.tolerance.accepts(recorded, value) {
-                regressions.insert(name, format!("{value}, but {recorded} at {}", record.commit));
-            }
-        }
-        Ok(regressions)
+    println!("measuring twice more, because of {first:?}");
+    for _ in 0..2 {
+        let run = measure()?;
+        let again = misses(benchmark, &run)?;
+        ensure!(again.is_empty(), "two runs have missed a floor: {first:?}, and then {again:?}");
+        runs.push(run);
     }
+    Ok(runs)
+}
+
+/// Describes each value that misses its floor.
+pub(super) fn misses(benchmark: &Benchmark, values: &Values) -> anyhow::Result<Vec<String>> {
+    let mut misses = Vec::new();
+    for figure in &benchmark.figures {
+        let name = figure.name();
+        let value = *values.get(&name).with_context(|| format!("\"{name}\" is missing"))?;
+        let (gate, _) = floors::find(benchmark.name, &name);
+        if !gate.accepts(value) {
+            misses.push(format!("{name} is {value} instead of {gate:?}"));
+        }
+    }
+    Ok(misses)
 }
 
 /// Rounds a value to the three decimals that are recorded.

@@ -1,8 +1,8 @@
-//! Plants the faults that the parser, the regression check and the page check must find.
+//! Plants the faults that the parser, the floors and the page check must find.
 
 use serde_json::json;
 
-use super::*;
+use super::{floors::Gate, *};
 
 fn benchmark(name: &str) -> Benchmark {
     catalog::all(Scale::Full).into_iter().find(|benchmark| benchmark.name == name).unwrap()
@@ -33,17 +33,29 @@ fn report_needs_every_figure_and_no_failed_request() {
 }
 
 #[test]
-fn every_gate_can_fail() {
-    let mut results = Results::read(&crate::root().join(RESULTS)).unwrap();
-    for benchmark in catalog::all(Scale::Full) {
-        for figure in &benchmark.figures {
-            results.get(benchmark.name).unwrap().value(figure).unwrap();
+fn every_figure_has_one_floor_that_can_fail() {
+    let benchmarks = catalog::all(Scale::Full);
+    for benchmark in &benchmarks {
+        for name in benchmark.figures.iter().map(catalog::Figure::name) {
+            let (gate, reason) = floors::find(benchmark.name, &name);
+            let can_fail = !gate.accepts(0.0) || !gate.accepts(f64::MAX);
+            assert!(can_fail || gate == Gate::Report, "{name}");
+            assert!(!reason.is_empty(), "{name}");
         }
     }
 
-    let error = results.record(&benchmark("serializable"), "abc".into(), &[values(0.0, 1.0)]);
-    assert!(error.unwrap_err().to_string().contains("cannot fail"));
-    assert!(catalog::Tolerance::AtLeastTimes(0.0).is_vacuous(1.0));
+    let figures: usize = benchmarks.iter().map(|benchmark| benchmark.figures.len()).sum();
+    assert_eq!(floors::FLOORS.iter().map(|(_, floors)| floors.len()).sum::<usize>(), figures);
+}
+
+/// `cargo xtask figures` records any result, which must not accept a loss without a new floor.
+#[test]
+fn published_figures_meet_their_floors() {
+    let results = Results::read(&crate::root().join(RESULTS)).unwrap();
+    for benchmark in catalog::all(Scale::Full) {
+        let values = &results.get(benchmark.name).unwrap().values;
+        assert_eq!(results::misses(&benchmark, values).unwrap(), [""; 0], "{}", benchmark.name);
+    }
 }
 
 #[test]
@@ -72,57 +84,84 @@ fn outage_is_converted_to_seconds_and_cannot_be_zero() {
 }
 
 #[test]
-fn confirmed_regression_or_missing_result_fails() {
-    let passes = |results: &Results, runs: &[Values]| {
-        let mut runs = runs.iter().cloned();
-        results.check(&benchmark("serializable"), || Ok(runs.next().unwrap())).is_ok()
+fn majority_of_runs_must_meet_every_floor() {
+    let passes = |runs: &[&Values]| {
+        let mut runs = runs.iter().copied().cloned();
+        results::check(&benchmark("serializable"), || Ok(runs.next().unwrap())).is_ok()
     };
-    let results = recorded(values(1.0, 1.0));
+    let good = &values(9.0, 0.1);
+    let slow = &values(0.1, 0.1);
+    let costly = &values(9.0, 9.0);
 
-    assert!(passes(&results, &[values(0.8, 1.2)]));
-    assert!(passes(&results, &[values(9.0, 0.1)]));
-    assert!(passes(&results, &[values(0.7, 1.0), values(1.0, 1.0)]));
-    assert!(!passes(&results, &[values(0.7, 1.0), values(0.7, 1.0)]));
-    assert!(!passes(&results, &[values(1.0, 1.3), values(1.0, 1.3)]));
-    assert!(!passes(&results, &[Values::new()]));
-    assert!(!passes(&Results::default(), &[values(1.0, 1.0)]));
+    assert!(passes(&[good]));
+    assert!(passes(&[slow, good, good]));
+    assert!(!passes(&[slow, slow]));
+    assert!(!passes(&[slow, costly]));
+    assert!(!passes(&[slow, good, costly]));
+    assert!(!passes(&[&Values::new()]));
+}
+
+/// Returns a repository in which each benchmark has `value` for all its figures.
+fn repository(benchmarks: &[Benchmark], value: f64) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    git::git(dir.path(), &["init"]).unwrap();
+    git::commit_file(dir.path(), "crates/a/src/lib.rs");
+
+    let mut results = Results::default();
+    for benchmark in benchmarks {
+        results.record(benchmark, "abc".into(), &[uniform(benchmark, value)]).unwrap();
+    }
+    fs::create_dir_all(dir.path().join("docs/reference")).unwrap();
+    results.write(&dir.path().join(RESULTS)).unwrap();
+    dir
+}
+
+fn uniform(benchmark: &Benchmark, value: f64) -> Values {
+    benchmark.figures.iter().map(|figure| (figure.name(), value)).collect()
+}
+
+#[test]
+fn passing_run_does_not_move_its_gate() {
+    let benchmarks = [benchmark("serializable")];
+    let (Gate::AtLeast(floor), _) = floors::find("serializable", "Throughput") else { panic!() };
+    let dir = repository(&benchmarks, 1.1 * floor);
+    let root = dir.path();
+    let commit = git::clean_commit(root).unwrap();
+
+    let passes = |value| {
+        let measure = |benchmark: &Benchmark| Ok(uniform(benchmark, value));
+        check_all(root, &commit, &benchmarks, &root.join("progress"), measure).is_ok()
+    };
+    assert!(passes(floor));
+    assert!(!passes(0.99 * floor));
 }
 
 #[test]
 fn retry_measures_only_what_has_not_passed_with_this_product() {
-    let dir = tempfile::tempdir().unwrap();
+    let benchmarks = ["serializable", "tls"].map(benchmark);
+    let dir = repository(&benchmarks, 1.0);
     let root = dir.path();
-    git::git(root, &["init"]).unwrap();
-    git::commit_file(root, "crates/a/src/lib.rs");
 
-    let benchmarks = ["a", "b"].map(|name| Benchmark { name, ..benchmark("serializable") });
-    let mut results = Results::default();
-    for benchmark in &benchmarks {
-        results.record(benchmark, "abc".into(), &[values(1.0, 1.0)]).unwrap();
-    }
-    fs::create_dir_all(root.join("docs/reference")).unwrap();
-    results.write(&root.join(RESULTS)).unwrap();
-
-    // Returns the measured benchmarks, and the published throughput of the first one.
+    // Returns the initials of the measured benchmarks, and the published throughput of the first one.
     let attempt = |regressed: &str| {
         let commit = git::clean_commit(root).unwrap();
         let mut measured = String::new();
         let result = check_all(root, &commit, &benchmarks, &root.join("progress"), |benchmark| {
-            measured += benchmark.name;
-            Ok(values(if benchmark.name == regressed { 0.1 } else { 0.9 }, 1.0))
+            measured += &benchmark.name[..1];
+            Ok(uniform(benchmark, if benchmark.name == regressed { 0.1 } else { 0.9 }))
         });
         assert_eq!(result.is_ok(), regressed.is_empty());
 
         let results = Results::read(&root.join(RESULTS)).unwrap();
-        (measured, results.get("a").unwrap().value(&benchmarks[0].figures[0]).unwrap())
+        (measured, results.get("serializable").unwrap().values["Throughput"])
     };
 
-    assert_eq!(attempt("b"), ("abb".into(), 1.0));
+    assert_eq!(attempt("tls"), ("stt".into(), 1.0));
     git::commit_file(root, "crates/a/src/fix.rs");
-    assert_eq!(attempt("b"), ("abb".into(), 1.0));
+    assert_eq!(attempt("tls"), ("stt".into(), 1.0));
     git::commit_file(root, "tests/fix.py");
-    assert_eq!(attempt(""), ("b".into(), 0.9));
-    assert_eq!(attempt(""), ("ab".into(), 0.9));
+    assert_eq!(attempt(""), ("t".into(), 0.9));
+    assert_eq!(attempt(""), ("st".into(), 0.9));
 }
 
 #[test]

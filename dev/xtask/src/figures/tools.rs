@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::{
-    catalog::{Benchmark, Tolerance, Tool},
+    catalog::{Benchmark, Tool},
     results::{Values, round},
 };
 use crate::{
@@ -135,8 +135,7 @@ pub(super) fn parse(benchmark: &Benchmark, output: &str) -> anyhow::Result<Value
     let mut values = Values::new();
     for figure in &benchmark.figures {
         // A cost of zero would pass its gate, but only means that the tool measured nothing.
-        let can_be_zero =
-            matches!(figure.unit.tolerance, Tolerance::Plus(_) | Tolerance::AtLeastTimes(_));
+        let can_be_zero = figure.unit.can_be_zero;
         let value = figures[&figure.key].as_f64().filter(|value| *value > 0.0 || can_be_zero);
         let value = value.with_context(|| format!("{} was not measured", figure.key))?;
         values.insert(figure.name(), round(value.max(0.0) / figure.unit.divisor));

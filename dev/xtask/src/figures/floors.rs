@@ -1,0 +1,198 @@
+//! The worst value that each figure may have, and the reason for it.
+//!
+//! No command writes this file, and no gate depends on a recorded result. Losses therefore add up
+//! across releases, instead of each release starting with a new margin. To accept a loss, change the
+//! value and its reason in a commit of their own.
+
+use self::Gate::{AtLeast, AtMost, Report};
+
+/// The values that pass, in the published unit.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Gate {
+    AtLeast(f64),
+    AtMost(f64),
+    /// The figure is published, but any value passes.
+    Report,
+}
+
+// Each margin starts from the better result of 0.3.0 and 0.4.0, or of two records if the
+// benchmark is newer. It is rounded outwards to two digits.
+const RATIO: &str = "25% from the better of 0.3.0 and 0.4.0.";
+const COLD: &str = "25% from the better of two records with the current method.";
+const SPEED: &str = "A factor of two, by which the speed of a shared machine varies.";
+const LIGHT: &str = "A factor of two. The figure is a ratio of two short latencies.";
+const TAIL: &str = "A factor of three, because a tail latency rests on a few requests.";
+const OUTAGE: &str = "50%, because the randomized election timeout dominates an outage.";
+const PEER: &str = "The figure measures another product.";
+const SURGE: &str = "Successive records differ severalfold, so meeting a floor would be luck.";
+
+/// A figure's name, its gate and the reason.
+type Floor = (&'static str, Gate, &'static str);
+
+/// The floors of each benchmark.
+#[rustfmt::skip]
+pub(super) const FLOORS: &[(&str, &[Floor])] = &[
+    ("backup", &[
+        ("Backup throughput", AtLeast(35.0), SPEED),
+        ("Put p99 latency during a backup, relative to none", AtMost(15.0),
+            "Twice the 7.6 of 0.4.0, and below the 16.7 that 0.3.0 measured without the pacer."),
+        ("Restore throughput", AtLeast(52.0), SPEED),
+    ]),
+    ("changes", &[
+        ("Largest lag of the backup's checkpoint", AtMost(30.0), SPEED),
+        ("Write throughput relative to a cluster without a backup", AtLeast(0.62), RATIO),
+    ]),
+    ("cold-reads", &[
+        ("Gets of 50 keys, one client", AtLeast(12.0), COLD),
+        ("Gets, 32 clients", AtLeast(0.6), COLD),
+        ("Gets, one client", AtLeast(0.55), COLD),
+        ("Half gets and half updates, 32 clients", AtLeast(0.78), COLD),
+    ]),
+    ("encryption", &[
+        ("Encryption at rest: gets that exceed the cache", AtLeast(0.76), RATIO),
+        ("Encryption at rest: puts", AtLeast(0.77), RATIO),
+    ]),
+    ("etcd", &[
+        ("Raw gets: CPU, 1 region", AtMost(0.075), RATIO),
+        ("Raw gets: CPU, 1,000 regions", AtMost(0.24), RATIO),
+        ("Raw gets: Throughput, 1 region", AtLeast(3.6), RATIO),
+        ("Raw gets: Throughput, 1,000 regions", AtLeast(2.2), RATIO),
+        ("Raw puts: CPU, 1 region", AtMost(0.2), RATIO),
+        ("Raw puts: CPU, 1,000 regions", AtMost(0.5), RATIO),
+        ("Raw puts: Throughput, 1 region", AtLeast(2.7), RATIO),
+        ("Raw puts: Throughput, 1,000 regions", AtLeast(1.5), RATIO),
+        ("Single-key transactions: CPU, 1 region", AtMost(0.36), RATIO),
+        ("Single-key transactions: CPU, 1,000 regions", AtMost(0.71), RATIO),
+        ("Single-key transactions: Throughput, 1 region", AtLeast(1.4), RATIO),
+        ("Single-key transactions: Throughput, 1,000 regions", AtLeast(1.0), RATIO),
+        ("Transactional gets: CPU, 1 region", AtMost(0.21), RATIO),
+        ("Transactional gets: CPU, 1,000 regions", AtMost(0.42), RATIO),
+        ("Transactional gets: Throughput, 1 region", AtLeast(1.7), RATIO),
+        ("Transactional gets: Throughput, 1,000 regions", AtLeast(1.2), RATIO),
+        ("Transactions that read 10 keys: CPU, 1 region", AtMost(0.21), RATIO),
+        ("Transactions that read 10 keys: CPU, 1,000 regions", AtMost(0.82), RATIO),
+        ("Transactions that read 10 keys: Throughput, 1 region", AtLeast(2.0), RATIO),
+        ("Transactions that read 10 keys: Throughput, 1,000 regions", AtLeast(0.56), RATIO),
+        ("Transactions that write 10 keys: CPU, 1 region", AtMost(1.1), RATIO),
+        ("Transactions that write 10 keys: CPU, 1,000 regions", AtMost(3.3),
+            "Just above the worst of three records, which range from 2.2 to 3.2 without a trend."),
+        ("Transactions that write 10 keys: Throughput, 1 region", AtLeast(0.9),
+            "25% from 0.3.0. The figure fell from 1.21 to 0.97 in 0.4.0, which used most of that."),
+        ("Transactions that write 10 keys: Throughput, 1,000 regions", AtLeast(0.27), RATIO),
+        ("Transfers between 2 keys: CPU, 1 region", AtMost(0.33), RATIO),
+        ("Transfers between 2 keys: CPU, 1,000 regions", AtMost(1.3), RATIO),
+        ("Transfers between 2 keys: Throughput, 1 region", AtLeast(1.8), RATIO),
+        ("Transfers between 2 keys: Throughput, 1,000 regions", AtLeast(0.6), RATIO),
+    ]),
+    ("idle", &[
+        ("First read after `kill -9` of all stores", AtMost(3.2), SPEED),
+        ("Idle CPU of all stores, as a share of one core", AtMost(7.7), SPEED),
+        ("Memory per idle replica", AtMost(6.8), RATIO),
+    ]),
+    ("idle-writes", &[
+        ("Disk writes per store and minute", AtMost(75.0),
+            "50 KiB above 0.4.0. A few one-time writes can double so small a value."),
+    ]),
+    ("neighbors", &[
+        ("Get p99 latency", AtMost(34.0), TAIL),
+        ("Peak memory of the store", AtMost(0.99), RATIO),
+        ("Put p99 latency", AtMost(560.0), TAIL),
+    ]),
+    ("overload", &[
+        ("A light client's median get latency, relative to alone", AtMost(3.0), LIGHT),
+        ("A light client's median put latency, relative to alone", AtMost(8.7), LIGHT),
+        ("Goodput, by default: raw writes of 10 keys", Report, SURGE),
+        ("Goodput, by default: transfers", Report, SURGE),
+        ("Goodput, failing fast: raw writes of 10 keys", Report, SURGE),
+        ("Goodput, failing fast: transactions of 10 keys", Report, SURGE),
+        ("Goodput, failing fast: transfers", Report, SURGE),
+        ("Recovery, by default: raw writes of 10 keys", Report, SURGE),
+        ("Recovery, by default: transfers", Report, SURGE),
+        ("Recovery, failing fast: raw writes of 10 keys", Report, SURGE),
+        ("Recovery, failing fast: transactions of 10 keys", Report, SURGE),
+        ("Recovery, failing fast: transfers", Report, SURGE),
+    ]),
+    ("puts", &[
+        ("p50 with one client", AtMost(0.66), RATIO),
+        ("p99 at half of etcd's capacity", AtMost(0.53), TAIL),
+    ]),
+    ("python", &[
+        ("1 thread: tikv-client 0.0.4", Report, PEER),
+        ("1 thread: tinykv", AtLeast(440.0), SPEED),
+        ("8 asyncio tasks: tikv-client 0.0.4", Report, PEER),
+        ("8 asyncio tasks: tinykv", AtLeast(880.0), SPEED),
+        ("8 threads: tikv-client 0.0.4", Report, PEER),
+        ("8 threads: tinykv", AtLeast(1100.0), SPEED),
+    ]),
+    ("replica", &[
+        ("Put p99 latency during the move, relative to none", AtMost(3.7), TAIL),
+        ("Transfer throughput", AtLeast(28.0), SPEED),
+    ]),
+    ("scans", &[
+        ("Count: PostgreSQL", Report, PEER),
+        ("Count: Relative CPU", AtMost(2.0), RATIO),
+        ("Count: tinykv", AtMost(300.0), SPEED),
+        ("Filtered sum, like query 6 of TPC-H: PostgreSQL", Report, PEER),
+        ("Filtered sum, like query 6 of TPC-H: Relative CPU", AtMost(2.3), RATIO),
+        ("Filtered sum, like query 6 of TPC-H: tinykv", AtMost(790.0), SPEED),
+        ("Grouped sums, like query 1 of TPC-H: PostgreSQL", Report, PEER),
+        ("Grouped sums, like query 1 of TPC-H: Relative CPU", AtMost(0.55), RATIO),
+        ("Grouped sums, like query 1 of TPC-H: tinykv", AtMost(1500.0), SPEED),
+    ]),
+    ("scheduler-failover", &[
+        ("Timestamp outage after the loss of the scheduler leader: p50", AtMost(2.3), OUTAGE),
+        ("Timestamp outage after the loss of the scheduler leader: p99", AtMost(3.5), OUTAGE),
+    ]),
+    ("serializable", &[
+        ("CPU", AtMost(2.0), RATIO),
+        ("Throughput", AtLeast(0.44), RATIO),
+    ]),
+    ("storage", &[
+        ("Disk usage after the deletion", AtMost(130.0), RATIO),
+        ("Load: disk usage relative to live data", AtMost(1.3), RATIO),
+        ("Load: throughput", AtLeast(10000.0), SPEED),
+        ("Load: write amplification", AtMost(2.9), RATIO),
+        ("Overwrite: disk usage relative to live data", AtMost(1.6), RATIO),
+        ("Overwrite: throughput", AtLeast(9500.0), SPEED),
+        ("Overwrite: write amplification", AtMost(6.5), RATIO),
+        ("Peak resident memory", AtMost(200.0),
+            "25% from 0.4.0. The 128 MiB of 0.3.0 were measured at a much lower write rate."),
+    ]),
+    ("store-failover", &[
+        ("Write outage after `kill -9` of the leader's store: p50", AtMost(1.5), OUTAGE),
+        ("Write outage after `kill -9` of the leader's store: p99", AtMost(2.3), OUTAGE),
+    ]),
+    ("tls", &[
+        ("TLS: batched gets", AtLeast(0.66), RATIO),
+        ("TLS: batched puts", AtLeast(0.74), RATIO),
+        ("TLS: gets", AtLeast(0.67), RATIO),
+        ("TLS: puts", AtLeast(0.78), RATIO),
+    ]),
+    ("watchers", &[
+        ("10,000 HTTP watchers: commit to the last one", AtMost(1.4), SPEED),
+        ("10,000 HTTP watchers: peak memory of the scheduler", AtMost(850.0), RATIO),
+    ]),
+    ("watches", &[
+        ("Idle watch of 5,000 regions: added CPU of client and servers", AtMost(0.024),
+            "0.02 cores above 0.3.0. A factor means nothing so near zero."),
+        ("Watch of 1,000 regions: commit to watcher, p50", AtMost(34.0), SPEED),
+    ]),
+];
+
+/// Returns the gate of a figure, and its reason.
+pub(super) fn find(benchmark: &str, figure: &str) -> (Gate, &'static str) {
+    let mut floors = FLOORS.iter().filter(|it| it.0 == benchmark).flat_map(|it| it.1);
+    let floor = floors.find(|floor| floor.0 == figure);
+    let &(_, gate, reason) = floor.unwrap_or_else(|| panic!("{benchmark}: {figure} has no floor"));
+    (gate, reason)
+}
+
+impl Gate {
+    pub(super) fn accepts(self, value: f64) -> bool {
+        match self {
+            AtLeast(min) => value >= min,
+            AtMost(max) => value <= max,
+            Report => true,
+        }
+    }
+}
