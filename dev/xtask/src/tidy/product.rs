@@ -1,9 +1,9 @@
 //! Checks the dependency tree of the tinykv binary. Test-only features must be disabled, and each
-//! networking library must have only one version.
+//! networking library must have only one version. Also checks who gets Tokio's `signal` feature.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use super::{File, Finding};
 use crate::run::{capture, cargo};
@@ -16,26 +16,23 @@ const TEST_FEATURES: [&str; 4] = ["testing", "sim", "mutants", "manual-driver"];
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
 
+/// Whether a package has Tokio's `signal` feature with these options. Released programs get that
+/// feature through our crates. In the Python module, it breaks daemons (see the root `Cargo.toml`).
+const SIGNAL_FEATURE: [(&str, &[&str], bool); 4] = [
+    ("client", &[], true),
+    ("client", &["--no-default-features", "--features", "grpc"], true),
+    ("tinykv", &["--no-default-features"], true),
+    ("python", &["--features", "extension"], false),
+];
+
 /// Checks the enabled features and the locked versions of tinykv's dependencies.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for features in ["default", "default,rocksdb"] {
-        let mut command = cargo(root, Duration::from_secs(300));
-        command.args([
-            "tree",
-            "-p",
-            "tinykv",
-            "--features",
-            features,
-            "-e",
-            "normal,features",
-            "--prefix",
-            "none",
-        ]);
-        let tree = capture(&mut command)?;
-        ensure!(tree.lines().count() > 50, "unexpected output format from cargo tree");
+        let tree = tree(root, &["-p", "tinykv", "--features", features, "-e", "normal,features"])?;
         findings.extend(test_features(&tree));
     }
+    findings.extend(signal_feature(root)?);
 
     let lock =
         files.iter().find(|file| file.path == "Cargo.lock").and_then(|file| file.text.as_deref());
@@ -44,6 +41,35 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
         None => findings.push(Finding::new("Cargo.lock", "the file is missing")),
     }
     findings.dedup();
+    Ok(findings)
+}
+
+/// Returns the output of `cargo tree`, with the features of a build of only the selected package.
+fn tree(root: &Path, arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = cargo(root, Duration::from_secs(300));
+    command.env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION");
+    let tree = capture(command.args(["tree", "--prefix", "none"]).args(arguments))?;
+    ensure!(tree.lines().count() > 50, "unexpected output format from cargo tree");
+    Ok(tree)
+}
+
+/// Checks the builds in [`SIGNAL_FEATURE`].
+fn signal_feature(root: &Path) -> anyhow::Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for (package, options, is_expected) in SIGNAL_FEATURE {
+        let selection = ["-p", package, "-e", "normal", "--format", "{p} {f}"];
+        let tree = tree(root, &[&selection, options].concat())?;
+        let tokio = tree.lines().find(|line| line.starts_with("tokio v"));
+        let tokio = tokio.with_context(|| format!("{package} does not depend on tokio"))?;
+
+        if tokio.split([' ', ',']).any(|feature| feature == "signal") != is_expected {
+            let verb = if is_expected { "lacks" } else { "enables" };
+            findings.push(Finding::new(
+                format!("crates/{package}"),
+                format!("a build with the options {options:?} {verb} Tokio's feature signal"),
+            ));
+        }
+    }
     Ok(findings)
 }
 
