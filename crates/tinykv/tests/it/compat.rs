@@ -20,6 +20,9 @@ const BEFORE_BACKUPS: &[&str] = &["72e65b4"];
 const BEFORE_ENCRYPTION: &[&str] = &["72e65b4", "fd39366", "a31448f"];
 const BEFORE_PLACEMENT: &[&str] = &["72e65b4", "fd39366", "a31448f", "5e74bdc"];
 
+/// The samples that have placement rules, but no backup of them.
+const WITHOUT_RULES_BACKUP: &[&str] = &["b24f10d"];
+
 /// An unpacked copy of one release's archive.
 struct Sample(TempDir);
 
@@ -159,10 +162,15 @@ fn encrypted_data_opens_and_restores_to_a_point_in_time() {
 }
 
 #[test]
-fn placement_rules_open_and_restore() {
+fn placement_rules_open() {
     for sample in Sample::all_except(BEFORE_PLACEMENT) {
         sample.assert_rules(&start(sample.builder("v2x3", ApiMode::V2)));
+    }
+}
 
+#[test]
+fn placement_rules_restore() {
+    for sample in Sample::all_except(&[BEFORE_PLACEMENT, WITHOUT_RULES_BACKUP].concat()) {
         let cluster = start(Cluster::builder().api(ApiMode::V2).stores(3));
         let store = cluster.node_info(Node::Store(1)).unwrap().id.to_string();
         tinykv(&cluster, &["stores", "label", &store, "zone=a"]);
