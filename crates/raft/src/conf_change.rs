@@ -55,11 +55,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok((index, self.term))
     }
 
-    /// Checks that `change` is valid for the current configuration and leaves at least one voter.
+    /// Checks that `change` is valid for the current configuration, and leaves a usable quorum.
     fn check_change(&self, change: &ConfChange) -> Result<(), &'static str> {
         let next = self.conf.after(change)?;
         if next.voters.is_empty() {
             return Err("cannot remove the last voter");
+        }
+
+        // Only a quorum of the other voters can repair a reset member.
+        if !quorum::has_quorum(&next, |id| !self.is_member_reset(id)) {
+            return Err(
+                "cannot change the voters: every quorum would need a member without its log",
+            );
         }
         Ok(())
     }

@@ -91,6 +91,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let awaits_result = self.vote != 0 && !matches!(self.role, Role::PreCandidate(_));
         let backoff = if awaits_result { self.election_backoff } else { 0 };
         self.election_elapsed = self.election_elapsed.saturating_add(1);
+
+        // A reset node never campaigns, so it must forget a silent leader here.
+        if self.is_reset() && self.election_elapsed >= self.election_timeout {
+            self.leader = 0;
+        }
         if self.election_elapsed >= self.election_timeout + backoff
             && self.is_promotable()
             && !self.has_promised_not_to_vote()

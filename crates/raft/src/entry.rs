@@ -57,13 +57,17 @@ impl Entry {
 pub struct HardState {
     /// The latest term that the node has seen.
     pub term: u64,
-    /// The candidate that the node voted for in `term`, or 0 if none.
+    /// The candidate that the node voted for in `term`, 0 if none, or [`HardState::VOTE_LOST`].
     pub vote: u64,
     /// The highest index known to be committed.
     pub commit: u64,
 }
 
 impl HardState {
+    /// The vote of a node that has lost state. The node keeps this mark in later terms, until a
+    /// leader has repaired it.
+    pub const VOTE_LOST: u64 = u64::MAX;
+
     /// Encodes the hard state as `term u64 | vote u64 | commit u64`, big-endian. The buffer has no
     /// spare capacity, because a store keeps one per region.
     pub fn encode(&self) -> Bytes {

@@ -3,12 +3,12 @@
 //! The checks run in debug builds and with the `sim` feature. A violation causes a panic, so that
 //! the replica cannot continue with invalid state.
 
+#[cfg(any(debug_assertions, feature = "sim"))]
+use crate::{entry::HardState, progress::ProgressState, ready::RoleKind, role::Role};
 use crate::{
     node::{Node, Rng},
     storage::Storage,
 };
-#[cfg(any(debug_assertions, feature = "sim"))]
-use crate::{progress::ProgressState, ready::RoleKind, role::Role};
 
 /// The state seen by the previous check, used to validate state transitions.
 #[derive(Debug, Default)]
@@ -79,7 +79,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
     #[cfg(any(debug_assertions, feature = "sim"))]
     fn check_role(&self) {
         let id = self.config.id;
-        assert!(self.vote == 0 || self.term > 0, "vote must be unset in term 0");
+        if self.is_reset() {
+            assert!(matches!(self.role, Role::Follower), "a reset node must be a follower");
+            assert!(self.needs_snapshot(), "a reset node must wait for a snapshot");
+        } else {
+            assert!(self.vote == 0 || self.term > 0, "vote must be unset in term 0");
+        }
+
         match &self.role {
             Role::Follower => {
                 assert!(self.leader != id, "follower must not be its own leader");
@@ -152,7 +158,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         assert!(previous.applied <= current.applied, "applied index regressed");
 
         if previous.term == current.term {
-            let is_same_vote = previous.vote == 0 || previous.vote == current.vote;
+            let had_no_vote = previous.vote == 0 || previous.vote == HardState::VOTE_LOST;
+            let is_same_vote = had_no_vote || previous.vote == current.vote;
             assert!(
                 is_same_vote,
                 "vote changed from {} to {} within a term",

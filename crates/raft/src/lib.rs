@@ -29,7 +29,8 @@
 //! has elapsed (see `read.rs`). To transfer leadership, the leader tells an up-to-date follower to
 //! campaign immediately (see `transfer.rs`). A conf change affects one member, or several through
 //! joint consensus. Learners receive the log but do not vote (see `membership.rs`). A follower that
-//! needs compacted entries receives a snapshot (see `snapshot.rs`).
+//! needs compacted entries receives a snapshot (see `snapshot.rs`). A node that has lost its log
+//! stays out of all quorums until a leader has repaired it (see `reset.rs`).
 //!
 //! Storage writes are asynchronous. Several Readies may be in flight, and a leader sends appends
 //! before its own write is durable. A node never counts towards a quorum, votes or acknowledges on
@@ -139,6 +140,7 @@ mod quorum;
 mod read;
 mod ready;
 mod replication;
+mod reset;
 mod role;
 mod slow_disk;
 mod snapshot;

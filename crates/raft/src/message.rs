@@ -126,7 +126,13 @@ pub enum MessageBody {
         /// The request ID, chosen by the follower. IDs are not reused, even across restarts.
         id: u64,
     },
-    /// The leader's response to a read index request.
+    /// A reset node asks the leader to commit an empty entry. The leader reports the entry's index
+    /// in a [`MessageBody::ReadIndexResponse`].
+    Barrier {
+        /// The request ID, as in [`MessageBody::ReadIndex`].
+        id: u64,
+    },
+    /// The leader's response to a request for a read index or a barrier.
     ReadIndexResponse {
         /// The ID of the request.
         id: u64,
@@ -170,6 +176,7 @@ impl MessageBody {
             MessageBody::TimeoutNow => "TimeoutNow",
             MessageBody::TransferLeader { .. } => "TransferLeader",
             MessageBody::ReadIndex { .. } => "ReadIndex",
+            MessageBody::Barrier { .. } => "Barrier",
             MessageBody::ReadIndexResponse { .. } => "ReadIndexResponse",
         }
     }
@@ -253,7 +260,8 @@ impl Message {
             | MessageBody::PreVoteResponse { .. }
             | MessageBody::TimeoutNow
             | MessageBody::TransferLeader { .. }
-            | MessageBody::ReadIndex { .. } => Ok(()),
+            | MessageBody::ReadIndex { .. }
+            | MessageBody::Barrier { .. } => Ok(()),
         }
     }
 

@@ -57,7 +57,8 @@ pub struct Node<S, R> {
     /// this counter.
     pub(crate) ticks_since_leader: u32,
 
-    /// The highest commit index reported by another node.
+    /// The highest commit index reported by another node. A reset node accepts only the index of
+    /// its barrier.
     pub(crate) peer_commit: u64,
 
     /// Read index requests that were forwarded to the leader and await a response.
@@ -174,6 +175,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         let mut log = Log::new(storage, hard_state.commit, config.applied).map_err(Error::State)?;
         log.find_conf_changes(config.max_apply_bytes)?;
+        log.needs_snapshot = hard_state.vote == HardState::VOTE_LOST;
         if hard_state.term < log.last_term()? {
             return Err(Error::State(
                 "hard state term is below the last log term: the hard state was lost",
@@ -317,6 +319,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if message.to != self.config.id {
             return Err(Error::Misrouted { to: message.to, id: self.config.id });
         }
+        if self.is_reset() {
+            return self.dispatch_while_reset(message);
+        }
         if !self.check_message_term(&message) {
             return Ok(());
         }
@@ -352,6 +357,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             MessageBody::TimeoutNow => self.on_timeout_now(from),
             MessageBody::TransferLeader { target } => self.on_transfer_leader(from, target),
             MessageBody::ReadIndex { id } => self.on_read_index(from, id),
+            MessageBody::Barrier { id } => self.on_barrier(from, id),
             MessageBody::ReadIndexResponse { id, index } => self.on_read_index_response(id, index),
         }
     }
@@ -519,7 +525,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Compares the message's term with the local term, and becomes a follower if the message has a
     /// newer term. Returns whether the message should be processed further.
-    fn check_message_term(&mut self, message: &Message) -> bool {
+    pub(crate) fn check_message_term(&mut self, message: &Message) -> bool {
         if message.term == self.term {
             return true;
         }

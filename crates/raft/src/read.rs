@@ -167,7 +167,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Forwards a local read index request to the leader.
     fn forward_read(&mut self, context: u64) -> Result<(), ReadError> {
-        if self.leader == 0 {
+        if self.leader == 0 || self.is_reset() {
             return Err(ReadError::NoLeader);
         }
         if self.forwarded_reads.len() >= PENDING_READS_MAX {

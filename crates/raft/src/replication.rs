@@ -207,6 +207,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// the current leader outside of Raft messages. The leader must have confirmed that `index` is
     /// committed and that this node's log matches up to `index`.
     pub fn learn_commit(&mut self, index: u64) {
+        assert!(!self.is_reset(), "the log of a reset node matches no leader's log");
         self.record_peer_commit(index.min(self.log.last_index()));
         self.check_invariants();
     }

@@ -19,6 +19,7 @@ use crate::{
     progress::{Progress, ProgressState},
     read::Reads,
     ready::RoleKind,
+    reset::Barrier,
     slow_disk::FollowerLatency,
     storage::Storage,
     transfer::Transfer,
@@ -64,6 +65,8 @@ pub(crate) struct Leader {
     /// The commit index at which this leader stopped being a voter. It keeps leading until a quorum
     /// of the remaining voters knows that this index is committed.
     pub(crate) removed_at: Option<u64>,
+    /// The latest barrier of each reset member.
+    pub(crate) barriers: Vec<Barrier>,
 }
 
 impl Role {
@@ -139,7 +142,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if term > self.term {
             self.term = term;
             self.log.is_term_durable = false;
-            self.vote = 0;
+            if !self.is_reset() {
+                self.vote = 0;
+            }
         }
 
         self.reject_pending_reads();
@@ -218,6 +223,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             // this term's no-op entry is applied.
             pending_conf_index: term_start_index,
             removed_at: None,
+            barriers: Vec::new(),
         }));
         self.leader = id;
         self.election_backoff = 0;

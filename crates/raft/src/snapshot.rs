@@ -33,9 +33,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Withdraws [`Node::request_snapshot`]. The driver must have applied or queued every entry
-    /// that was delivered.
+    /// that was delivered. A reset node keeps its request.
     pub fn cancel_snapshot_request(&mut self) {
-        self.log.needs_snapshot = false;
+        self.log.needs_snapshot = self.is_reset();
     }
 
     /// Sends a follower one snapshot instead of the entries that it lacks, even if replication to
@@ -53,7 +53,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         leader.must_send_appends = true;
     }
 
-    /// Returns whether this node has a log but no state machine, and waits for a snapshot.
+    /// Returns whether this node waits for a snapshot, because it has lost its state machine or is
+    /// [reset](Node::is_reset).
     pub fn needs_snapshot(&self) -> bool {
         self.log.needs_snapshot
     }

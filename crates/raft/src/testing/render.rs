@@ -222,7 +222,9 @@ pub fn render_message(message: &Message, arrow: char) -> String {
         }
         MessageBody::TimeoutNow => String::new(),
         MessageBody::TransferLeader { target } => format!("target=n{target}"),
-        MessageBody::ReadIndex { id } => format!("id={}", id & 0xffff_ffff),
+        MessageBody::ReadIndex { id } | MessageBody::Barrier { id } => {
+            format!("id={}", id & 0xffff_ffff)
+        }
         MessageBody::ReadIndexResponse { id, index } => match index {
             Some(index) => format!("id={} index={index}", id & 0xffff_ffff),
             None => format!("id={} rejected", id & 0xffff_ffff),

@@ -42,7 +42,12 @@ pub fn raft_to_wire(message: Message, range: KeyRange) -> wire::RaftMessage {
         MessageBody::Vote { last_index, last_term, commit, commit_term, transfer } => {
             Body::Vote(wire::Vote { last_index, last_term, commit, commit_term, transfer })
         }
-        MessageBody::VoteResponse { granted } => Body::VoteResponse(wire::VoteResponse { granted }),
+        MessageBody::VoteResponse { granted } => {
+            Body::VoteResponse(wire::VoteResponse { granted, barrier_id: None })
+        }
+        MessageBody::Barrier { id } => {
+            Body::VoteResponse(wire::VoteResponse { granted: false, barrier_id: Some(id) })
+        }
         MessageBody::PreVote { last_index, last_term, commit, commit_term } => {
             Body::PreVote(wire::PreVote { last_index, last_term, commit, commit_term })
         }
@@ -109,7 +114,10 @@ pub fn raft_from_wire(message: wire::RaftMessage) -> Result<(Message, KeyRange)>
         Body::Vote(wire::Vote { last_index, last_term, commit, commit_term, transfer }) => {
             MessageBody::Vote { last_index, last_term, commit, commit_term, transfer }
         }
-        Body::VoteResponse(wire::VoteResponse { granted }) => MessageBody::VoteResponse { granted },
+        Body::VoteResponse(wire::VoteResponse { granted, barrier_id }) => match barrier_id {
+            Some(id) => MessageBody::Barrier { id },
+            None => MessageBody::VoteResponse { granted },
+        },
         Body::PreVote(wire::PreVote { last_index, last_term, commit, commit_term }) => {
             MessageBody::PreVote { last_index, last_term, commit, commit_term }
         }

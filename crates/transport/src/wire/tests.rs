@@ -103,6 +103,7 @@ fn raft_body() -> impl Strategy<Value = MessageBody> {
         Just(MessageBody::TimeoutNow),
         any::<u64>().prop_map(|target| MessageBody::TransferLeader { target }),
         any::<u64>().prop_map(|id| MessageBody::ReadIndex { id }),
+        any::<u64>().prop_map(|id| MessageBody::Barrier { id }),
         (any::<u64>(), option::of(any::<u64>()))
             .prop_map(|(id, index)| MessageBody::ReadIndexResponse { id, index }),
     ]

@@ -117,6 +117,7 @@ impl Translator {
             MessageBody::TransferLeader { target } => {
                 Theirs { from: target, ..plain(Type::MsgTransferLeader) }
             }
+            MessageBody::Barrier { .. } => unreachable!("no node of a mixed group loses its log"),
             MessageBody::ReadIndex { id } => {
                 let context: Vec<u8> = [from.to_be_bytes(), id.to_be_bytes()].concat();
                 let entry = raft_rs::eraftpb::Entry { data: context.into(), ..Default::default() };
