@@ -24,7 +24,7 @@ pub use ::scheduler::recovery::{
 pub use from_backup::BackedUp;
 pub use inventory::fetch_inventory;
 pub use quorum_loss::{Assessment, Progress, Stage};
-pub use remote::RegionsRecovery;
+pub use remote::{RegionsRecovery, find_leader};
 pub use scheduler_dir::write_scheduler;
 pub(crate) use scheduler_dir::{find_orphan, open_error, orphan_error};
 pub use store_dirs::stores_in;

@@ -307,6 +307,11 @@ pub(super) fn replay(
         replayed.last = replayed.len;
         replayed.len += read as u64;
     }
+
+    // A member's log is created with its hard state. Without it, the member could vote twice.
+    if file_format == FileFormat::Group && replayed.writes == 0 {
+        return Err(corrupt(path, header.len(), "the log has lost the member's term and vote"));
+    }
     Ok(replayed)
 }
 

@@ -383,6 +383,21 @@ mod group {
     }
 
     #[test]
+    fn member_without_its_hard_state_does_not_open() {
+        let (_, fs, storage) = converted_member();
+        drop(storage);
+
+        // The first frame is the header, and the second one has the hard state.
+        let path = dir().join("LOG-2");
+        let bytes = fs.read(&path).unwrap().unwrap();
+        let (_, _, header_len) = types::codec::get_record(&bytes).unwrap();
+        fs.open(&path).unwrap().set_len(header_len as u64 + 1).unwrap();
+
+        let error = open(&fs).unwrap_err().to_string();
+        assert!(error.contains("lost the member's term and vote"), "{error}");
+    }
+
+    #[test]
     fn group_files_match_golden_encoding() {
         let (_, fs, mut storage) = converted_member();
         storage.write(&write(3, vec![entry(6, 3, b"ab")])).unwrap();

@@ -1,11 +1,15 @@
-//! A client for the scheduler's region recovery service.
+//! The requests that the recovery commands send to a running scheduler.
 
 use std::time::Duration;
 
 use client::scheduler::Scheduler;
-use proto::internal::{ShowRecovery, StoresLost};
+use futures_util::future::join_all;
+use proto::{
+    internal::{ShowRecovery, StoresLost},
+    pdpb,
+};
 use tls::Security;
-use types::StoreId;
+use types::{ClusterId, StoreId};
 
 use super::{
     plan_wire,
@@ -15,6 +19,25 @@ use super::{
 /// Minimum RPC timeout. Building a plan can be slow because the scheduler waits for stores that may
 /// be down.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+/// The time within which a scheduler with a quorum responds. It allows for one election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns one of `endpoints` through which a scheduler leader of `cluster` responds, if any.
+pub async fn find_leader(
+    endpoints: &[String],
+    cluster: ClusterId,
+    security: &Security,
+) -> Option<String> {
+    // Each endpoint gets its own client, because some may belong to another cluster.
+    let probes = endpoints.iter().map(|endpoint| async move {
+        let scheduler = Scheduler::with_security([endpoint], PROBE_TIMEOUT, security.clone());
+        let scheduler = scheduler.ok()?.of_cluster(cluster);
+        scheduler.get_all_stores(pdpb::GetAllStoresRequest::default()).await.ok()?;
+        Some(endpoint.clone())
+    });
+    join_all(probes).await.into_iter().flatten().next()
+}
 
 /// A client that asks the scheduler to recover regions that have lost quorum.
 #[derive(Debug)]

@@ -94,6 +94,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         failures.iter().cloned().fold(error, CliError::and)
     })?;
 
+    check_quorum_is_lost(global, &loaded.config, rebuilt.cluster_id)?;
     let backup = read_backup(global, &args, rebuilt.cluster_id)?;
 
     let plan = match global.output {
@@ -124,6 +125,28 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
          scheduler --data {data}"
     )?;
     Ok(())
+}
+
+/// Fails if the cluster still has a scheduler leader. A rebuilt scheduler would compete with it for
+/// the stores, and both would allocate IDs and timestamps.
+fn check_quorum_is_lost(
+    global: &Global,
+    config: &server::config::Config,
+    cluster: ClusterId,
+) -> Result<(), CliError> {
+    let known = &config.scheduler;
+    let endpoints =
+        [&global.endpoints()[..], &known.endpoints, &known.initial_cluster, &known.join].concat();
+    let security = config::security(global)?;
+    let found =
+        block_on(async { Ok(recovery::find_leader(&endpoints, cluster, &security).await) })?;
+    let Some(endpoint) = found else { return Ok(()) };
+
+    let message =
+        format!("cannot rebuild the scheduler: {endpoint} still serves cluster {cluster}");
+    Err(CliError::new(Code::InvalidRequest, message).with_remedy(
+        "start the lost member with an empty scheduler directory, so that it joins the others",
+    ))
 }
 
 /// Fetches metadata from the stores at `addresses`. Returns the responses, and an error for each

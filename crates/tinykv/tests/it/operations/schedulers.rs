@@ -20,8 +20,11 @@ pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
 }
 
 pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
-    site.lose("scheduler-1");
     let recover = section.command("tinykv recover scheduler");
+    let needless = site.run_at("shell", &format!("{recover} --yes"));
+    assert!(needless.code != 0 && needless.err.contains("still serves cluster"), "{needless:?}");
+
+    site.lose("scheduler-1");
     let plan = site.run_at("scheduler-1", recover);
     assert!(plan.code == 7 && plan.err.contains("--yes is required"), "{plan:?}");
     assert!(plan.out.contains("3 stores · 1 region"), "{plan:?}");
