@@ -82,6 +82,11 @@ impl ReportedProblem {
                 "check the storage that the stores share, and its IOPS and throughput limits",
             ),
             ProblemKind::MissingFiles => (MISSING_FILES, RESTORE_FILES),
+            ProblemKind::ResetReplicas => (
+                "has lost its Raft log and does not vote",
+                "start every store that still has its log, so that a leader can rebuild these \
+                 replicas; if a quorum of logs is permanently lost, run `tinykv recover regions`",
+            ),
             ProblemKind::ConnectionLimit => ("at its connection limit", CLOSE_CONNECTIONS),
             ProblemKind::Overloaded => (
                 "overloaded, so requests wait or are rejected",

@@ -184,6 +184,9 @@ pub enum Task {
         /// The duration of the promise.
         ticks: u32,
     },
+    /// Lowers [`state::forgotten_id_max`]. This task produces no result. If a crash loses the
+    /// record, the next process allocates another ID.
+    BoundForgottenIds(PeerId),
 }
 
 /// The result of an applier task.
@@ -432,6 +435,7 @@ impl<M: StateMachine> Applier<M> {
             }
             Task::Sweep { ranges } => self.start_sweep(ranges),
             Task::ShortenPromise { ticks } => state::put_promise_ticks(&mut self.batch, ticks),
+            Task::BoundForgottenIds(id) => state::put_forgotten_id_max(&mut self.batch, id),
         }
         Ok(())
     }

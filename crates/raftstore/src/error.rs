@@ -36,7 +36,7 @@ pub enum Error {
     /// The Raft log is missing, or ends before the engine's applied index.
     #[error(
         "the Raft log of region {region} is missing or ends before the applied index {applied}; the \
-         engine's data is intact, and `tinykv recover log` makes it usable if it is the last copy"
+         engine's data is intact, and `tinykv recover log` lets the store start"
     )]
     LogMissing {
         /// The affected region.

@@ -104,6 +104,8 @@ pub enum Input<A> {
     /// The result of [`Output::FetchRegion`]: the region as one of its leaders last reported it to
     /// the scheduler.
     RegionFetched(Region),
+    /// The result of [`Output::AllocateId`].
+    IdAllocated(u64),
     /// The result of [`Output::ScanLocks`].
     LocksScanned {
         /// The `since` value of the corresponding [`Output::ScanLocks`].
@@ -235,6 +237,9 @@ pub enum Output<A> {
         /// that contains this key instead.
         start_key: Bytes,
     },
+    /// Allocate an ID from the scheduler, and deliver [`Input::IdAllocated`]. A store that has lost
+    /// its Raft log emits this periodically until it gets one.
+    AllocateId,
     /// Scan for locks that hold back the resolved timestamps of regions led by this store, then
     /// deliver [`Input::LocksScanned`]. The driver must do the following in order:
     ///

@@ -10,6 +10,7 @@ use crate::{
     command::Payload,
     error::Error,
     state::{ApplyState, FIRST_TERM},
+    store::hard_state,
 };
 
 /// The entry kind tags stored in the log.
@@ -57,13 +58,7 @@ impl LogStorage {
         conf: ConfState,
         applied: u64,
     ) -> Result<LogStorage, Error> {
-        let mut hard_state = match log.state(region.0) {
-            Some(bytes) => {
-                HardState::decode(&bytes).map_err(|error| Error::corrupt(region, error))?
-            }
-            None => HardState::default(),
-        };
-
+        let mut hard_state = hard_state(&log, region)?.unwrap_or_default();
         if conf != ConfState::default() {
             hard_state.term = hard_state.term.max(FIRST_TERM);
         }

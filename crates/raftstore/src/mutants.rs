@@ -32,6 +32,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("read_skips_writes", "a read treats an unapplied write like an empty entry, and misses it"),
     ("removal_ignores_corruption", "a region loses its only intact replica"),
     (
+        "reset_replica_votes",
+        "a replica without its log elects a leader that lacks committed entries",
+    ),
+    (
         "resolved_ts_ignores_applied_index",
         "a replica serves a stale read before applying the required entries",
     ),

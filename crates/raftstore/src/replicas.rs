@@ -10,6 +10,7 @@ use crate::{
     error::Result,
     merge_state::MergeState,
     state::{self, ApplyState, PeerState},
+    store::hard_state,
 };
 
 /// Returns all current and destroyed peers of the store `store_id`, ordered by region ID. This
@@ -27,6 +28,7 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
 
     let snapshot = engine.snapshot()?;
     let corrupt_ranges = engine.corrupt_ranges();
+    let forgotten_id_max = state::forgotten_id_max(&*snapshot)?;
     let mut replicas = Vec::new();
     for region_state in state::region_states(&*snapshot)? {
         let region = region_state.region;
@@ -46,7 +48,11 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
         let end = absorbing.as_ref().unwrap_or(&region).range.end.clone();
         let corrupt = span_within(&corrupt_ranges, &KeyRange::new(region.range.start.clone(), end));
         let last = last.max(applied);
-        replicas.push(Replica { region, peer, holds, applied, last, absorbing, corrupt });
+        let is_reset = match hard_state(log, region.id)? {
+            Some(state) => state.vote == raft::HardState::VOTE_LOST,
+            None => peer <= forgotten_id_max,
+        };
+        replicas.push(Replica { region, peer, holds, applied, last, absorbing, corrupt, is_reset });
     }
     Ok(replicas)
 }

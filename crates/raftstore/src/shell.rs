@@ -108,6 +108,10 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     /// [`StoreHandle::region_fetched`]. The store repeats the call every few seconds.
     fn fetch_region(&self, region_id: RegionId, start_key: Bytes);
 
+    /// Allocates an ID from the scheduler, and passes it to [`StoreHandle::id_allocated`]. The store
+    /// repeats the call every few seconds.
+    fn allocate_id(&self) {}
+
     /// Asks the scheduler to allocate IDs for the new regions that start at `keys`. The
     /// implementation must then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);

@@ -28,6 +28,7 @@ pub(crate) const MERGE_STATE: u8 = 4;
 /// Store-wide records. The other kinds from 0x10 to 0x19 belong to `storage`.
 const KEYSPACE_SAFE_POINTS: u8 = 0x14;
 const PROMISE: u8 = 0x1a;
+const FORGOTTEN_ID_MAX: u8 = 0x1b;
 
 /// The promise of a store without a record of it. A store with the default election timeout thus
 /// needs no write when it starts, which matters on a full disk.
@@ -204,6 +205,23 @@ pub(crate) fn promise_ticks(snapshot: &dyn Snapshot) -> Result<u32, engine::Erro
         reader.finish().map(|()| ticks)
     })?;
     Ok(found.unwrap_or(UNRECORDED_PROMISE_TICKS))
+}
+
+/// Writes the bound of [`forgotten_id_max`] to `batch`.
+pub(crate) fn put_forgotten_id_max(batch: &mut WriteBatch, id: PeerId) {
+    let key = meta_key(RegionId(0), FORGOTTEN_ID_MAX);
+    batch.put(ColumnFamily::Meta, key, record(&id.0.to_be_bytes()));
+}
+
+/// Reads a bound on the IDs of the peers that the store had when it lost its Raft log. Returns 0 if
+/// the store has never lost its log.
+pub fn forgotten_id_max(snapshot: &dyn Snapshot) -> Result<PeerId, engine::Error> {
+    let found = read(snapshot, &meta_key(RegionId(0), FORGOTTEN_ID_MAX), |bytes| {
+        let mut reader = payload(bytes)?;
+        let id = PeerId(reader.u64()?);
+        reader.finish().map(|()| id)
+    })?;
+    Ok(found.unwrap_or_default())
 }
 
 fn decode_safe_point(bytes: &[u8]) -> Result<TimeStamp, DecodeError> {

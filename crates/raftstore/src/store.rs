@@ -6,8 +6,8 @@
 //! separate state machine, so that entries can be applied while the store replicates later entries.
 //!
 //! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers
-//! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component has private
-//! state and borrows the shared `Context`.
+//! (`open.rs`, `reset.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component
+//! has private state and borrows the shared `Context`.
 //!
 //! | directory | topic |
 //! |---|---|
@@ -31,6 +31,7 @@ mod read;
 mod region_events;
 mod region_map;
 mod requests;
+mod reset;
 mod snapshot;
 mod status;
 mod worklist;
@@ -40,7 +41,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raft_log::{LogBatch, Ticket};
 use types::{
-    KeyRange, Region, RegionId, TimeStamp,
+    KeyRange, PeerId, Region, RegionId, TimeStamp,
     marks::{mutant, sometimes},
 };
 
@@ -63,7 +64,7 @@ use crate::{
     message::{StoreMessage, StoreStatus},
     region_event::RegionEvent,
     snapshot::Descriptor,
-    state::ApplyState,
+    state::{ApplyState, FIRST_INDEX},
     traffic::LoadLimits,
 };
 
@@ -77,8 +78,10 @@ pub(crate) use lifecycle::initial_log;
 pub(crate) use liveness::promises::PROMISE_TICKS_MAX;
 pub use log::fetcher::{EntryFetch, FetchedEntries};
 pub(crate) use log::hold::LogHold;
-pub use open::{bootstrap, reset_lost_logs};
+pub use open::bootstrap;
 pub use read::checks::check_read;
+pub(crate) use reset::hard_state;
+pub use reset::{record_lost_log, reset_lost_logs};
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
@@ -97,6 +100,8 @@ pub(crate) enum AfterSync {
     AcknowledgeMerge(RegionId, MergePoint),
     /// Start the peer of a recovered region.
     RestartAsSoleVoter(Region, ApplyState),
+    /// Do nothing. The engine then shows that the Raft log exists.
+    ProveLog,
 }
 
 /// The state machine that runs all peers on one store.
@@ -109,6 +114,11 @@ pub struct Store<A> {
     /// Vote requests that wait for a pending split, or for the end of a new peer's promise.
     early_votes: VecDeque<StoreMessage>,
     pub(crate) force_leaders: BTreeMap<RegionId, PendingForceLeader>,
+    /// See [`state::forgotten_id_max`](crate::state::forgotten_id_max).
+    forgotten_id_max: PeerId,
+    /// Whether the durable engine has a sole voter that has applied nothing. After the loss of the
+    /// log, such a peer would look new, and would elect itself although its region may have grown.
+    has_unproven_log: bool,
     /// Actions that wait for the next engine sync.
     pub(crate) after_sync: Vec<AfterSync>,
     /// Actions that wait for the engine sync in progress.
@@ -203,7 +213,11 @@ impl<A> Store<A> {
             Input::DrainLeaders { stopping } => {
                 self.drain.insert(drain::LeaderDrain::new(stopping)).tick(cx, &mut self.hibernator);
             }
-            Input::RegionFetched(region) => self.on_region_fetched(&region),
+            Input::RegionFetched(region) => {
+                self.on_region_fetched(&region);
+                self.recover_sole_replica(&region)?;
+            }
+            Input::IdAllocated(id) => self.on_id_allocated(id),
             Input::LocksScanned { since, ts, locked } => {
                 let locked = resolved::locked_regions(&self.regions, &locked);
                 let led = self.reporter.led_regions();
@@ -379,6 +393,7 @@ impl<A> Store<A> {
         self.cx.ticks += 1;
         self.promises.tick(&mut self.cx);
         self.tick_health();
+        self.tick_forgotten_ids();
         self.large_writes.tick(&self.cx);
         self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
@@ -548,6 +563,11 @@ impl<A> Store<A> {
             return self.on_applied_without_peer(&effects, applied.state);
         };
 
+        if self.has_unproven_log && applied.state.index > FIRST_INDEX {
+            self.has_unproven_log = false;
+            self.after_sync.push(AfterSync::ProveLog);
+        }
+
         // The resolved timestamp does not cover the keys of a merge, so the children of a later
         // split must not inherit it.
         let has_merged = effects.iter().any(|effect| matches!(effect, Effect::Merged { .. }));
@@ -685,6 +705,7 @@ impl<A> Store<A> {
                     self.merger.on_engine_synced(&mut self.cx, source, point);
                 }
                 AfterSync::ReleaseRange(range) => self.regions.release_unsynced(&range),
+                AfterSync::ProveLog => {}
             }
         }
 

@@ -388,6 +388,23 @@ impl Cluster {
         }
     }
 
+    /// Deletes a stopped store's Raft log, and runs the recovery of `tinykv recover log`. Returns
+    /// the number of reset replicas.
+    pub fn lose_log(&mut self, id: StoreId) -> usize {
+        let (fs, engine) = &self.stopped[&id];
+        let fs: Arc<dyn Fs> = Arc::new(fs.clone());
+        let log_dir = dir().join("raft");
+        for path in fs.list(&log_dir).unwrap() {
+            fs.remove(&path).unwrap();
+        }
+
+        let (log, mut writer) = RaftLog::open(fs.clone(), &log_dir, &self.log_options).unwrap();
+        let snapshots = Snapshots::open(fs, &dir().join("snapshots"), engine.clone()).unwrap();
+        let count = store::reset_lost_logs(&**engine, &log, &snapshots).unwrap();
+        writer.sync().unwrap();
+        count
+    }
+
     /// Returns the IDs of the stopped stores.
     pub fn stopped(&self) -> Vec<StoreId> {
         self.stopped.keys().copied().collect()
@@ -608,7 +625,7 @@ impl Cluster {
                 self.read_at.push((id, ts));
                 deferred.cleared_reads.push(number);
             }
-            Output::CheckReadTs { .. } | Output::ResolveFinished => {}
+            Output::CheckReadTs { .. } | Output::ResolveFinished | Output::AllocateId => {}
             Output::CheckSplit(job) => node.checks.push_back(job),
             Output::FetchEntries(fetch) => node.fetches.push_back(fetch),
             Output::AskSplit { region, keys } => deferred.split_requests.push((region, keys)),

@@ -27,5 +27,6 @@ pub(crate) fn build(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<In
     let replicas = raftstore::replicas(engine, log, store_id);
     let replicas = replicas.map_err(|error| Error::Engine(to_engine_error(&error)))?;
     let level = identity::load_registration_state(engine)?.unwrap_or_default().level;
-    Ok(Inventory { cluster_id, store_id, api_mode: api, level, seen, replicas })
+    let forgotten_id_max = raftstore::state::forgotten_id_max(&*engine.snapshot()?)?;
+    Ok(Inventory { cluster_id, store_id, api_mode: api, level, seen, replicas, forgotten_id_max })
 }

@@ -99,6 +99,8 @@ pub enum ProblemKind {
     Overloaded,
     /// A file that the store needs to start again is missing.
     MissingFiles,
+    /// Replicas have lost their Raft log, and have not been repaired yet.
+    ResetReplicas,
 }
 
 impl ProblemKind {
@@ -121,6 +123,7 @@ impl ProblemKind {
         (ProblemKind::Unknown, "unknown"),
         (ProblemKind::Overloaded, "overloaded"),
         (ProblemKind::MissingFiles, "missing_files"),
+        (ProblemKind::ResetReplicas, "reset_replicas"),
     ];
 
     /// Returns the kind with this name, or [`ProblemKind::Unknown`].

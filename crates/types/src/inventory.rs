@@ -47,6 +47,8 @@ pub struct Replica {
     pub absorbing: Option<Region>,
     /// The range that spans all keys known to be unreadable, including those of `absorbing`.
     pub corrupt: Option<KeyRange>,
+    /// Whether the peer has lost its Raft log, and cannot vote until it is repaired.
+    pub is_reset: bool,
 }
 
 /// The information about the cluster that a store has persisted.
@@ -65,4 +67,7 @@ pub struct Inventory {
     pub seen: Seen,
     /// The store's peers, one per region.
     pub replicas: Vec<Replica>,
+    /// If the store has lost a Raft log, a bound on the IDs of the peers that it had then. Such a
+    /// peer is reset even if it is missing from `replicas`.
+    pub forgotten_id_max: PeerId,
 }

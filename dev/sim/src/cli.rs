@@ -106,6 +106,9 @@ pub(crate) struct Overrides {
     /// `--mode`.
     #[arg(long, conflicts_with_all = ["sickness", "scope", "drill", "rules"])]
     stale_leaders: bool,
+    /// Make stores lose their Raft logs in every seed, in safety mode with 3 to 7 stores.
+    #[arg(long, conflicts_with_all = ["sickness", "scope", "drill", "rules", "stale_leaders"])]
+    lost_logs: bool,
     /// Name of a mutant (a deliberate bug) to enable.
     #[arg(long)]
     mutant: Option<String>,
@@ -173,6 +176,7 @@ fn settings<S: Simulation>(overrides: Overrides) -> Settings {
         drill: drill.or(defaults.drill),
         rules,
         has_stale_leaders: overrides.stale_leaders || defaults.has_stale_leaders,
+        has_lost_logs: overrides.lost_logs || defaults.has_lost_logs,
         ..defaults
     }
 }

@@ -65,6 +65,8 @@ pub struct Settings {
     pub has_idle_periods: bool,
     /// Whether a cluster run concentrates on transactions that reach a deposed leader.
     pub has_stale_leaders: bool,
+    /// Whether stores lose their Raft logs in every seed.
+    pub has_lost_logs: bool,
 }
 
 /// The storage engine of the simulated stores.
@@ -167,6 +169,7 @@ impl Settings {
             has_serializable_txns: false,
             has_idle_periods: false,
             has_stale_leaders: false,
+            has_lost_logs: false,
         }
     }
 
@@ -360,6 +363,9 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     }
     if settings.has_stale_leaders {
         command += " --stale-leaders";
+    }
+    if settings.has_lost_logs {
+        command += " --lost-logs";
     }
     if let Some(mutant) = settings.mutant {
         command += &format!(" --mutant {mutant}");

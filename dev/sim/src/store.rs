@@ -86,6 +86,8 @@ pub(crate) enum Action {
     Fault(NemesisAction),
     /// A store that was low on space gets its space back.
     FreeSpace(MachineId),
+    /// A store is about to lose its Raft log, or loses it.
+    LoseLog(run::lost_logs::LogAction),
     /// Checks whether the current phase has reached its goal.
     CheckPhase,
     /// The admin asks for the health verdict.

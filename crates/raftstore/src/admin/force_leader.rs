@@ -33,7 +33,7 @@ use crate::{
     merge_state::MergeState,
     request::{Admission, Rejection},
     state::{self, ApplyState, FIRST_INDEX, FIRST_TERM, conf_of},
-    store::{Store, initial_log},
+    store::{Store, hard_state, initial_log},
 };
 
 /// The maximum bytes of log entries read at a time.
@@ -64,7 +64,7 @@ impl<A> Store<A> {
         else {
             return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
         };
-        if is_sole_voter(&peer.region, peer.id) {
+        if is_sole_voter(&peer.region, peer.id) && !peer.node.is_reset() {
             return Ok(Ok(()));
         }
 
@@ -78,7 +78,7 @@ impl<A> Store<A> {
             return Ok(Err(peer.invalid(reason).into()));
         }
 
-        if peer.node.needs_snapshot() {
+        if peer.node.needs_snapshot() && !peer.node.is_reset() {
             return Ok(Err(peer.corrupt().into()));
         }
 
@@ -171,6 +171,16 @@ impl<A> Store<A> {
         let bounds = self.cx.log.bounds(region.id.0);
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
+        }
+
+        // A sole voter has no earlier votes to honour.
+        if let Some(state) = hard_state(&self.cx.log, region.id)?
+            && state.vote == HardState::VOTE_LOST
+        {
+            sometimes!("store: unsafe recovery chooses a reset replica");
+            let mut batch = LogBatch::new();
+            batch.put_state(region.id.0, HardState { vote: 0, ..state }.encode());
+            self.cx.log.append(batch)?;
         }
 
         let Some(local_peer) = region.peers.first().copied() else { return Ok(()) };

@@ -205,6 +205,7 @@ impl<A> Store<A> {
             sometimes!("store: split is replayed after a crash");
         }
         if !has_log || mutant!("split_resets_log") {
+            self.reset_if_forgotten(region.id, local_peer.id)?;
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
 

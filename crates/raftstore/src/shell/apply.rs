@@ -71,7 +71,8 @@ impl Work {
                 | Task::Destroy { .. }
                 | Task::CreateEmpty { .. }
                 | Task::Sweep { .. }
-                | Task::ShortenPromise { .. },
+                | Task::ShortenPromise { .. }
+                | Task::BoundForgottenIds(_),
             )
             | Work::Install { .. } => None,
         }

@@ -134,6 +134,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::RegionFetched(region)));
     }
 
+    /// Delivers the scheduler's response to [`Events::allocate_id`](super::Events::allocate_id).
+    pub fn id_allocated(&self, id: u64) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::IdAllocated(id)));
+    }
+
     /// Delivers the result of [`Events::scan_locks`](super::Events::scan_locks). See
     /// [`Input::LocksScanned`] for the arguments.
     pub fn locks_scanned(&self, since: u64, ts: TimeStamp, locked: Vec<(KeyRange, TimeStamp)>) {

@@ -302,6 +302,8 @@ impl<A> Store<A> {
         if !is_from_leader(body) && !is_vote_request {
             return Ok(false);
         }
+
+        self.reset_if_forgotten(region_id, message.to.id)?;
         let region = Arc::new(Region { id: region_id, ..Region::default() });
         let peer = self.create_peer(message.to.id, region, ApplyState::default())?;
 

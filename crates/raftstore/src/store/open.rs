@@ -53,30 +53,6 @@ pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     Ok(())
 }
 
-/// Gives each replica whose log ends before its applied index an empty log there. Returns the number
-/// of such replicas. They forget their votes and their later entries, so this is for unsafe recovery.
-///
-/// # Errors
-/// Returns an error if the engine or the log fails.
-pub fn reset_lost_logs(engine: &dyn Engine, log: &RaftLog) -> Result<usize> {
-    let snapshot = engine.snapshot()?;
-    let mut count = 0;
-    for state::RegionState { state, region } in state::region_states(&*snapshot)? {
-        let Some(ApplyState { index, term }) = state::apply_state(&*snapshot, region.id)? else {
-            continue;
-        };
-        let last_index = log.bounds(region.id.0).map_or(0, |bounds| bounds.last_index);
-        if state == PeerState::Normal && last_index < index {
-            let mut batch = LogBatch::new();
-            batch.reset(region.id.0, index, term);
-            batch.put_state(region.id.0, raft::HardState { term, vote: 0, commit: index }.encode());
-            log.append(batch)?;
-            count += 1;
-        }
-    }
-    Ok(count)
-}
-
 /// Tombstones the source of each merge whose target was installing a snapshot from after the merge.
 /// The target resumes the installation, and [`Store::sweep`] deletes the source's other keys.
 fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots) -> Result<()> {
@@ -166,6 +142,7 @@ impl<A> Store<A> {
 
         let promises = Promises::open(&config, &*engine)?;
         let mut store = Store::new(config, engine, log, promises, rng);
+        store.forgotten_id_max = state::forgotten_id_max(&*store.cx.engine.snapshot()?)?;
         store.promises.update_timing(&mut store.cx);
         store.open_regions(snapshots)?;
         store.delete_unused_snapshots(snapshots);
@@ -202,6 +179,8 @@ impl<A> Store<A> {
             unpersisted: Default::default(),
             early_votes: Default::default(),
             force_leaders: Default::default(),
+            forgotten_id_max: Default::default(),
+            has_unproven_log: false,
             after_sync: Vec::new(),
             syncing: None,
             truncations: Default::default(),
@@ -357,7 +336,9 @@ impl<A> Store<A> {
             if applied.index != FIRST_INDEX {
                 return Err(Error::LogMissing { region: region_id, applied: applied.index });
             }
+            self.reset_if_forgotten(region_id, local_peer.id)?;
             self.cx.log.append(initial_log(region_id, self.cx.log.state(region_id.0)))?;
+            self.has_unproven_log |= region.peers.len() == 1;
         }
 
         // A log that starts after the applied index was reset for a snapshot.

@@ -38,7 +38,7 @@ impl<A> Store<A> {
 
         format!(
             "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} \
-             applied {}/{}{}{}{} members {members:?}",
+             applied {}/{}{}{}{}{} members {members:?}",
             region.id,
             types::key::display(&region.range.start),
             types::key::display(&region.range.end),
@@ -54,6 +54,7 @@ impl<A> Store<A> {
             peer.applied.index,
             if peer.lifecycle.installing().is_some() { " installing" } else { "" },
             if peer.lifecycle.is_removed() { " removed" } else { "" },
+            if peer.node.is_reset() { " reset" } else { "" },
             match self.merger.state(region.id) {
                 Some(MergeState::Target { source, .. }) => format!(" absorbing {}", source.id),
                 Some(MergeState::Sealed(_)) => " sealed".to_owned(),
@@ -81,6 +82,11 @@ impl<A> Store<A> {
     pub fn may_vote(&self, region: RegionId) -> bool {
         !self.promises.has_inherited()
             && self.cx.peers.get(&region).is_some_and(|peer| !peer.node.has_promised_not_to_vote())
+    }
+
+    /// Returns whether any peer has lost its log, and has not been repaired yet.
+    pub fn has_reset_peers(&self) -> bool {
+        self.cx.peers.values().any(|peer| peer.node.is_reset())
     }
 
     /// Returns the apply state of a region's peer.

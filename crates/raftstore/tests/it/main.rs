@@ -13,6 +13,7 @@ mod large_writes;
 mod leases;
 mod locks;
 mod log_gc;
+mod lost_log;
 mod merge;
 mod project2b;
 mod project2c;

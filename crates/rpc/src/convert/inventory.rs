@@ -24,6 +24,7 @@ pub fn to_parts(
         api_mode: convert::api_mode_to_proto(inventory.api_mode).into(),
         store: Some(store),
         feature_level: inventory.level.0,
+        forgotten_id_max: inventory.forgotten_id_max.0,
         seen: Some(convert::seen_to_proto(inventory.store_id, &inventory.seen)),
     };
     let first = internal::InventoryPart { head: Some(head), replicas: Vec::new() };
@@ -45,6 +46,7 @@ pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
         level: FeatureLevel::from_wire(head.feature_level),
         seen: convert::seen(&head.seen.unwrap_or_default()),
         replicas: Vec::new(),
+        forgotten_id_max: PeerId(head.forgotten_id_max),
     })
 }
 
@@ -63,6 +65,7 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
         last: point(replica.last),
         absorbing: replica.absorbing.as_ref().map(convert::region_to_proto),
         corrupt: replica.corrupt.clone().map(corrupt_keys_to_proto),
+        is_reset: replica.is_reset,
     }
 }
 
@@ -85,6 +88,7 @@ pub fn replica(replica: internal::Replica) -> Replica {
         last: point(replica.last),
         absorbing: replica.absorbing.map(convert::region),
         corrupt: replica.corrupt.map(corrupt_keys),
+        is_reset: replica.is_reset,
     }
 }
 
@@ -121,6 +125,7 @@ mod tests {
                 .is_multiple_of(2)
                 .then(|| Region { id: RegionId(99), ..Region::default() }),
             corrupt: id.is_multiple_of(5).then(KeyRange::all),
+            is_reset: id.is_multiple_of(7),
         };
 
         let kinds = [ReplicaContents::Data, ReplicaContents::Part, ReplicaContents::Nothing];
@@ -137,6 +142,7 @@ mod tests {
                 key_mode: Some(KeyMode::Raw),
             },
             replicas: (0..1000).map(|id| replica_of(id, kinds[id as usize % 3])).collect(),
+            forgotten_id_max: PeerId(14),
         };
 
         let store = proto::metapb::Store { id: 4, ..Default::default() };

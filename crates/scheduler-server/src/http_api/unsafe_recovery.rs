@@ -27,7 +27,13 @@ pub(super) fn router(recovery: QuorumRecovery) -> Router {
 /// PD's `timeout` field is ignored: recovery runs until every recoverable region is available
 /// again.
 async fn start(State(recovery): State<QuorumRecovery>, body: String) -> ApiResult {
-    recovery.start(&parse_store_ids(&parse_object(&body)?)?).await?;
+    let stores = parse_store_ids(&parse_object(&body)?)?;
+    // This route shows no plan, so a script's empty list must not start a recovery.
+    if stores.is_empty() {
+        return Err(scheduler::Error::invalid("no store specified").into());
+    }
+
+    recovery.start(&stores).await?;
     success("Request has been accepted.")
 }
 

@@ -127,14 +127,16 @@ impl QuorumRecovery {
     }
 
     /// Returns the plan that would be executed if the stores in `failed_stores` were declared
-    /// failed. Changes nothing.
+    /// failed. Changes nothing. The list may be empty, because lost Raft logs also cost quorums.
     ///
     /// # Errors
     /// Returns the errors of [`scheduler::Scheduler::check_declare_lost`], and fails if the
     /// scheduler has stopped.
     pub(crate) async fn plan(&self, failed_stores: &[StoreId]) -> Result<Assessment, Error> {
-        let lost = failed_stores.to_vec();
-        self.scheduler.run(move |scheduler, _| scheduler.check_declare_lost(&lost)).await?;
+        if !failed_stores.is_empty() {
+            let lost = failed_stores.to_vec();
+            self.scheduler.run(move |scheduler, _| scheduler.check_declare_lost(&lost)).await?;
+        }
         self.assess(failed_stores).await
     }
 
@@ -149,13 +151,15 @@ impl QuorumRecovery {
         if let Some(&id) = assessment.alive.first() {
             return Err(Error::StoreAlive { id });
         }
-        let lost = failed_stores.to_vec();
-        self.scheduler.run(move |scheduler, _| scheduler.declare_stores_lost(&lost)).await?;
-        let names: Vec<String> = failed_stores.iter().map(ToString::to_string).collect();
-        self.record_stage(Stage {
-            info: format!("Unsafe recovery started: failed stores {}", names.join(", ")),
-            ..Stage::default()
-        });
+
+        let mut info = "Unsafe recovery started".to_owned();
+        if !failed_stores.is_empty() {
+            let lost = failed_stores.to_vec();
+            self.scheduler.run(move |scheduler, _| scheduler.declare_stores_lost(&lost)).await?;
+            let names: Vec<String> = failed_stores.iter().map(ToString::to_string).collect();
+            info += &format!(": failed stores {}", names.join(", "));
+        }
+        self.record_stage(Stage { info, ..Stage::default() });
         self.wake();
         Ok(())
     }

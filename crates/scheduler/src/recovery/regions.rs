@@ -6,6 +6,9 @@
 //! on lost or corrupt replicas. A corrupt replica is the last resort, because it cannot send the
 //! snapshots that new replicas need. A region with no surviving replica is recreated empty.
 //!
+//! A replica that has lost its Raft log cannot vote, so it counts as a lost voter. Its data is still
+//! a candidate.
+//!
 //! The target of a pending merge is recovered before its source, because the target's log may
 //! commit the merge. Replicas of a region that a merge has absorbed are ignored.
 //!
@@ -17,8 +20,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
-    Bytes, Inventory, KeyRange, LogPoint, Peer, PeerRole, Region, RegionEpoch, RegionId, Replica,
-    ReplicaContents, StoreId,
+    Bytes, Inventory, KeyRange, LogPoint, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
+    Replica, ReplicaContents, StoreId,
     integrity::{Integrity, may_keep_only},
     marks::mutant,
 };
@@ -39,7 +42,7 @@ pub struct ForceLeader {
     pub region: Region,
     /// The last entry in the replica's Raft log.
     pub last: LogPoint,
-    /// The lost stores that had voters of the region.
+    /// The stores whose voters of the region are lost or reset.
     pub lost: Vec<StoreId>,
     /// The range that spans the replica's unreadable keys, if no survivor is intact.
     pub corrupt: Option<KeyRange>,
@@ -211,6 +214,10 @@ fn integrity(replica: &Replica) -> Integrity {
 struct Planner<'a> {
     lost_stores: &'a BTreeSet<StoreId>,
     survivors: BTreeSet<StoreId>,
+    /// Whether each peer with data is reset.
+    is_reset: BTreeMap<PeerId, bool>,
+    /// Each survivor's bound on the IDs of the reset peers that it has no data for.
+    forgotten_id_max: BTreeMap<StoreId, PeerId>,
     regions: BTreeMap<RegionId, SurvivingRegion<'a>>,
     known: &'a [Region],
 }
@@ -222,8 +229,11 @@ impl<'a> Planner<'a> {
         known: &'a [Region],
     ) -> Planner<'a> {
         let mut regions = BTreeMap::<RegionId, SurvivingRegion<'a>>::new();
+        let mut is_reset = BTreeMap::new();
+        let mut forgotten_id_max = BTreeMap::new();
         for inventory in survivors {
             let store = inventory.store_id;
+            forgotten_id_max.insert(store, inventory.forgotten_id_max);
             let replicas =
                 inventory.replicas.iter().filter(|found| found.holds != ReplicaContents::Nothing);
             for replica in replicas {
@@ -234,11 +244,13 @@ impl<'a> Planner<'a> {
                     found.newest = region;
                 }
                 found.replicas.push((store, replica));
+                is_reset.insert(replica.peer, replica.is_reset);
             }
         }
 
         let survivors = survivors.iter().map(|inventory| inventory.store_id).collect();
-        let mut planner = Planner { lost_stores, survivors, regions, known };
+        let mut planner =
+            Planner { lost_stores, survivors, is_reset, forgotten_id_max, regions, known };
         planner.forget_absorbed();
         planner
     }
@@ -274,22 +286,32 @@ impl<'a> Planner<'a> {
         replicas.filter_map(|(_, replica)| Some(replica.absorbing.as_ref()?.id)).collect()
     }
 
-    /// Returns whether the lost stores have cost the region its quorum.
+    /// Returns whether the lost stores and logs have cost the region its quorum.
     fn has_lost_quorum(&self, region: &Region) -> bool {
         // A region whose voters are unknown has no quorum to lose, and must not be forced.
-        region.has_quorum(|_| true)
-            && !region.has_quorum(|peer| !self.lost_stores.contains(&peer.store_id))
+        region.has_quorum(|_| true) && !region.has_quorum(|peer| !self.has_lost_vote(peer))
+    }
+
+    fn has_lost_vote(&self, peer: &Peer) -> bool {
+        let is_forgotten =
+            self.forgotten_id_max.get(&peer.store_id).is_some_and(|max| peer.id <= *max);
+        self.lost_stores.contains(&peer.store_id)
+            || self.is_reset.get(&peer.id).copied().unwrap_or(is_forgotten)
     }
 
     /// Plans a forced leader for a region without a quorum. On failure, returns the stores that
     /// recovery must wait for. That list is empty if no usable replica survives.
     fn plan_force_leader(&self, found: &SurvivingRegion<'a>) -> Result<ForceLeader, Vec<StoreId>> {
-        // Wait for every store that may still have a newer replica.
+        // Wait for every store that may still have a newer replica. A reset replica may have
+        // forgotten conf changes that the scheduler knows of.
         let members = &found.newest.peers;
-        let unreachable = members
-            .iter()
-            .map(|peer| peer.store_id)
-            .filter(|store| !self.lost_stores.contains(store) && !self.survivors.contains(store));
+        let is_newer =
+            |known: &&Region| known.id == found.newest.id && known.epoch > found.newest.epoch;
+        let newer_members = self.known.iter().filter(is_newer).flat_map(|known| &known.peers);
+        let unreachable =
+            members.iter().chain(newer_members).map(|peer| peer.store_id).filter(|store| {
+                !self.lost_stores.contains(store) && !self.survivors.contains(store)
+            });
         let partial =
             found.replicas.iter().filter(|(_, replica)| replica.holds == ReplicaContents::Part);
         let mut blocking_stores = BTreeSet::new();
@@ -313,9 +335,9 @@ impl<'a> Planner<'a> {
             others.map(|(store, it)| DiscardedReplica::new(store, it.last, it.corrupt.clone()));
 
         let region = &replica.region;
-        let lost = members.iter().filter(|peer| {
-            peer.role != PeerRole::Learner && self.lost_stores.contains(&peer.store_id)
-        });
+        let lost = members
+            .iter()
+            .filter(|peer| peer.role != PeerRole::Learner && self.has_lost_vote(peer));
         // The store keeps the source's keys only if the rest of the log commits the merge.
         let mut widest = region.clone();
         if let Some(source) = &replica.absorbing {

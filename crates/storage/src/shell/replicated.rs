@@ -142,6 +142,11 @@ impl RaftHandle {
         self.0.region_fetched(region);
     }
 
+    /// Delivers an ID that the scheduler has allocated in response to [`Events::allocate_id`].
+    pub fn id_allocated(&self, id: u64) {
+        self.0.id_allocated(id);
+    }
+
     /// Delivers the result of the lock scan that [`Events::scan_locks`] requested. Resolved
     /// timestamps may advance to `ts`, except in regions that overlap a range in `locked`.
     pub(super) fn locks_scanned(

@@ -102,6 +102,20 @@ impl Events for StoreEvents {
         }));
     }
 
+    fn allocate_id(&self) {
+        let Some(receivers) = self.receivers.get() else { return };
+        let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
+        let scheduler = self.scheduler.clone();
+        let raft = receivers.raft.clone();
+        self.runtime.spawn(boxed(async move {
+            match scheduler.alloc_id().await {
+                Ok(id) => raft.id_allocated(id),
+                Err(error) => tracing::debug!(%error, "ID allocation failed"),
+            }
+            drop(permit);
+        }));
+    }
+
     fn ask_split(&self, region: Region, keys: Vec<Bytes>) {
         if let Some(receivers) = self.receivers.get() {
             receivers.operators.split(region, keys);

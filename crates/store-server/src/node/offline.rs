@@ -9,6 +9,7 @@ use engine::{
     data_dir::{self, DataDir, Expected, LockedDir, Owner, Role},
 };
 use raft_log::{RaftLog, RaftLogWriter};
+use raftstore::snapshot::Snapshots;
 use runtime::{Fs, real::RealFs};
 use scheduler::{Store, recovery::Survivor};
 use types::{Code, StoreId};
@@ -31,7 +32,7 @@ pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartErr
 }
 
 /// Lets the stopped store in `dir` start without its lost Raft log. An unreadable log is kept under
-/// another name. Returns the number of affected replicas.
+/// another name. Returns the number of reset replicas.
 ///
 /// # Errors
 /// Returns the errors of [`read_store`].
@@ -39,6 +40,8 @@ pub fn reset_lost_logs(dir: &Path, masters: &MasterKeys) -> Result<usize, StartE
     let store = open(dir, masters)?;
     let (log, mut writer) = match store.open_log() {
         Err(error) if error.code() == Code::Corrupt => {
+            raftstore::store::record_lost_log(&*store.engine)
+                .map_err(start_error::from_raftstore)?;
             let kept = dir.join("raft.corrupt");
             RealFs.rename(&dir.join("raft"), &kept).map_err(|error| {
                 StartError::new(
@@ -51,7 +54,12 @@ pub fn reset_lost_logs(dir: &Path, masters: &MasterKeys) -> Result<usize, StartE
         opened => opened?,
     };
 
-    let count = raftstore::store::reset_lost_logs(&*store.engine, &log)
+    let keyring = store.log_options.keyring.clone();
+    let engine = Arc::clone(&store.engine);
+    let snapshots =
+        Snapshots::open_with_keys(Arc::new(RealFs), &dir.join("snapshots"), engine, keyring)
+            .map_err(start_error::from_raftstore)?;
+    let count = raftstore::store::reset_lost_logs(&*store.engine, &log, &snapshots)
         .map_err(start_error::from_raftstore)?;
     writer.sync().map_err(raftstore::Error::Log).map_err(start_error::from_raftstore)?;
     if log.statistics().is_waiting_for_space {

@@ -26,8 +26,8 @@ enum RecoverCommand {
     /// Recover regions that have permanently lost quorum, using their surviving replicas. May lose
     /// data.
     Regions(regions::RegionsArgs),
-    /// Let a stopped store start without its lost Raft log, if it has the last copy of its data. May
-    /// lose data.
+    /// Let a stopped store start without its lost Raft log. Its replicas do not vote until they are
+    /// repaired.
     Log(log::LogArgs),
 }
 

@@ -26,6 +26,9 @@ impl World {
         if let Some((_, store, _)) = self.stores().find(|it| self.has_corrupt_replica(it.0)) {
             return Some(format!("store {store} has a corrupt replica"));
         }
+        if let Some((_, store, _)) = self.stores().find(|it| it.2.store.has_reset_peers()) {
+            return Some(format!("store {store} has a reset replica"));
+        }
         if let Some((_, store, _)) = self.stores().find(|it| it.2.has_range_jobs()) {
             return Some(format!("store {store} is still replacing data"));
         }

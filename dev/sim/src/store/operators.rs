@@ -100,6 +100,23 @@ pub(super) fn fetch_region(region: RegionId, start_key: Bytes, context: &mut Pro
     call_scheduler(context, Box::new(request));
 }
 
+/// Allocates an ID for a store that has lost its Raft log.
+pub(super) fn allocate_id(context: &mut ProcessContext<'_>) {
+    let machine = context.machine();
+    let request = move |core: &mut Scheduler, _| -> Deferred {
+        let Response { value: ids, after } = core.alloc_id(1).ok()?;
+        let respond = move |context: &mut ProcessContext<'_>| {
+            context.harness.checker.on_ids(vec![ids.first]);
+            if let Some(delay) = rpc_latency(machine, context) {
+                let input = Box::new(StoreInput::IdAllocated(ids.first));
+                context.schedule_input(delay, machine, Event::Store(input).into());
+            }
+        };
+        Some((after, Box::new(respond)))
+    };
+    call_scheduler(context, Box::new(request));
+}
+
 /// Allocates IDs to split `region` at `starts`, and sends the split request to the leader on
 /// `store`.
 pub(super) fn split(

@@ -128,6 +128,8 @@ pub(super) struct Options {
     /// Whether the run ends by permanently losing at least half of the stores and recovering the
     /// cluster from the surviving stores.
     pub(super) ends_with_quorum_loss: bool,
+    /// Whether stores lose their Raft logs.
+    pub(super) loses_logs: bool,
     /// Whether the last phase leaves some regions with a single intact replica.
     pub(super) ends_with_corruption: bool,
     /// The two ways to keep pessimistic locks from which each process picks one.
@@ -229,6 +231,7 @@ impl Options {
             executes_operators: false,
             persist_timestamp_interval: SECOND,
             ends_with_quorum_loss: false,
+            loses_logs: false,
             ends_with_corruption: false,
             lock_durability: [LockDurability::InMemory; 2],
             lock_bytes_max: 0,
@@ -490,6 +493,12 @@ impl Options {
         for lag in [&mut self.apply_lag, &mut self.applied_delay, &mut self.read_delay] {
             *lag = 20;
         }
+    }
+
+    /// Makes stores lose their Raft logs. A region needs three replicas to tolerate that.
+    pub(super) fn set_lost_logs(&mut self) {
+        self.loses_logs = true;
+        self.replicas = self.replicas.max(3);
     }
 
     /// Returns the configuration of a starting store. In safety mode, half of the starts change the

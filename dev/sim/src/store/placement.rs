@@ -46,6 +46,8 @@ pub(super) struct Placement {
     options: Options,
     /// The time of each store's last heartbeat. Permanently lost stores are not included.
     last_heartbeat: BTreeMap<StoreId, u64>,
+    /// The stores that have lost their log, and may still have reset replicas.
+    pub(super) reset_stores: BTreeSet<StoreId>,
     last_store: u64,
     round_trip: Option<RoundTrip>,
 }
@@ -56,6 +58,7 @@ impl Placement {
             rng,
             options: options.clone(),
             last_heartbeat: (1..=stores).map(|store| (StoreId(store), 0)).collect(),
+            reset_stores: BTreeSet::new(),
             last_store: REPLACEMENT_STORE_ID_BASE,
             round_trip: None,
         }
@@ -347,10 +350,11 @@ impl Placement {
         Some(vec![(Some(role), Peer { id, store_id, role })])
     }
 
-    /// Returns true if a majority of the other voters is up, so that `peer` can be removed.
+    /// Returns true if a majority of the other voters can vote, so that `peer` can be removed.
     fn can_remove(&self, region: &Region, peer: &Peer, now: u64) -> bool {
         let others = region.peers.iter().filter(|other| is_voter(other) && other.id != peer.id);
-        let up_count = others.clone().filter(|other| self.is_up(other.store_id, now)).count();
+        let can_vote = |store| self.is_up(store, now) && !self.reset_stores.contains(&store);
+        let up_count = others.clone().filter(|other| can_vote(other.store_id)).count();
         others.count() < 2 * up_count
     }
 

@@ -134,25 +134,8 @@ impl StoreProcess {
         rng: Rng,
     ) -> raftstore::Result<StoreProcess> {
         let options = &harness.options;
-        let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
         let engine = disks.engine();
-
-        let dir = Path::new("/store");
-        let keys = disks.files.open_keys(dir)?;
-        let log_options = raft_log::Options {
-            segment_bytes: options.segment_bytes,
-            cache_bytes: 16 << 10,
-            purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
-            spares_max: 1,
-            grow_bytes: 4 << 10,
-            keyring: keys.keyring().clone(),
-        };
-        let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
-        let keyring = keys.keyring().clone();
-        let snapshots =
-            Snapshots::open_with_keys(fs, &dir.join("snapshots"), Arc::clone(&engine), keyring)?
-                .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
-                .with_stage_bytes_min(options.stage_bytes_min);
+        let (keys, log, log_writer, snapshots) = open_files(disks, options)?;
 
         let settings_rng = &mut rng.clone().fork();
         let config = options.store_config(store_id, settings_rng);
@@ -474,6 +457,7 @@ impl StoreProcess {
                 }
                 Output::Report(report) => operators::send_region_heartbeat(*report, context),
                 Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
+                Output::AllocateId => operators::allocate_id(context),
                 Output::FetchRegion { region_id, start_key } => {
                     operators::fetch_region(region_id, start_key, context)
                 }
@@ -561,6 +545,32 @@ impl StoreProcess {
             }
         }
     }
+}
+
+/// Opens the keys, the Raft log and the snapshot files of a store.
+pub(super) fn open_files(
+    disks: &Disks,
+    options: &super::options::Options,
+) -> raftstore::Result<(encryption::DirKeys, RaftLog, RaftLogWriter, Snapshots)> {
+    let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
+    let dir = Path::new("/store");
+    let keys = disks.files.open_keys(dir)?;
+
+    let log_options = raft_log::Options {
+        segment_bytes: options.segment_bytes,
+        cache_bytes: 16 << 10,
+        purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
+        spares_max: 1,
+        grow_bytes: 4 << 10,
+        keyring: keys.keyring().clone(),
+    };
+    let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
+
+    let keyring = keys.keyring().clone();
+    let snapshots = Snapshots::open_with_keys(fs, &dir.join("snapshots"), disks.engine(), keyring)?
+        .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
+        .with_stage_bytes_min(options.stage_bytes_min);
+    Ok((keys, log, log_writer, snapshots))
 }
 
 /// Stops the process if the step or the engine failed.

@@ -2,6 +2,7 @@
 //! [`phases`] moves the run from chaos to its final checks.
 
 pub(super) mod idle;
+pub(super) mod lost_logs;
 mod phases;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,6 +78,7 @@ pub(super) struct Cluster {
     /// The time at which the clients paused, so that the regions hibernate before a lasting fault.
     idle_since: Option<Time>,
     idle_period: IdlePeriod,
+    lost_logs_rng: Rng,
     status: Status,
     /// Whether the final history checks have already run.
     is_checked: bool,
@@ -165,6 +167,7 @@ impl Scenario for Cluster {
             liveness: None,
             idle_since: None,
             idle_period: IdlePeriod::new(root),
+            lost_logs_rng: root.stream("lost logs"),
             status: Status::new(root.stream("status")),
             is_checked: false,
             swarm,
@@ -208,6 +211,9 @@ impl Scenario for Cluster {
         }
         if self.options.has_idle_periods {
             self.schedule_idle_period();
+        }
+        if self.options.loses_logs {
+            self.schedule_log_loss();
         }
         Ok(())
     }
@@ -285,7 +291,11 @@ impl Scenario for Cluster {
             Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
             Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
             Action::Idle(action) => self.on_idle_action(action),
-            Action::CheckPhase => self.check_phase()?,
+            Action::LoseLog(action) => self.on_log_action(action),
+            Action::CheckPhase => {
+                self.check_log_repairs();
+                self.check_phase()?;
+            }
             Action::CheckStatus => {
                 if matches!(self.phase, Phase::Sick | Phase::All) {
                     self.world.decommission_wiped_stores();
@@ -379,6 +389,13 @@ impl Cluster {
         self.world.harness.health.on_fault(now, |&target| Some(target) == suspect);
     }
 
+    /// Tells the health checker of a new fault on `machine`, which must still be running.
+    fn record_fault_on(&mut self, machine: MachineId) {
+        if self.machines_serving_suspect().contains(&machine) {
+            self.record_fault_at_suspect();
+        }
+    }
+
     fn run_nemesis(&mut self, nemesis_action: NemesisAction) {
         let wipes =
             matches!(nemesis_action, NemesisAction::Inject(kind) if kind.destroys_replica());
@@ -412,7 +429,9 @@ impl Cluster {
             }
             // Merges could combine the corruption of several stores in one region.
             FollowUp::Corrupt(machine) => {
-                if self.world.corrupt_machines().all(|other| other == machine) {
+                if self.world.corrupt_machines().all(|other| other == machine)
+                    && self.placement.reset_stores.is_empty()
+                {
                     self.world.corrupt(machine, &mut self.rng);
                 }
             }

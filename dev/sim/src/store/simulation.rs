@@ -33,6 +33,9 @@ pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope)] = &[
     ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All),
 ];
 
+/// The share of the seeds in safety mode in which stores lose their Raft logs.
+const LOST_LOGS_PROBABILITY: f64 = 0.2;
+
 /// The cluster simulation, with stores, a scheduler and clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Stores;
@@ -85,6 +88,7 @@ impl Simulation for Stores {
             // At the highest latencies, Raft deposes a leader by itself.
             drill: (sickness == Some(Sickness::SlowNetwork)).then_some(0),
             has_stale_leaders: name == "txn_lock_needs_no_lease",
+            has_lost_logs: name == "reset_replica_votes",
             ..Self::DEFAULT_SETTINGS
         }
     }
@@ -101,8 +105,18 @@ pub(super) fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Op
         return (swarm, options);
     }
 
+    if settings.has_lost_logs {
+        let sampled = *pick(&mut root.stream("lost log stores"), &[3, 3, 4, 5, 6, 7]);
+        let stores = settings.machines.unwrap_or(sampled).max(STORES_MIN);
+        let swarm = Swarm::sample(root, Some(stores), Cluster::FAULTS);
+        let mut options = Options::sample(root, &swarm, settings.engine);
+        options.set_lost_logs();
+        return (swarm, options);
+    }
+
     let Some(fault) = LastingFault::sample(root, settings) else {
-        let options = Options::sample(root, &swarm, settings.engine);
+        let mut options = Options::sample(root, &swarm, settings.engine);
+        options.loses_logs = root.stream("loses logs").chance(LOST_LOGS_PROBABILITY);
         return (swarm, options);
     };
 

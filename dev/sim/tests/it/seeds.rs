@@ -162,6 +162,18 @@ fn stale_leaders_cause_no_violations() {
 }
 
 #[test]
+fn lost_logs_cause_no_violations() {
+    let settings = Settings { has_lost_logs: true, ..Settings::with_chaos(20 * SECOND) };
+    let mut lost = 0;
+    for seed in 1..=4 {
+        let run = Stores::run(seed, settings);
+        assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
+        lost += run.counts.get("logs_lost").unwrap_or(&0);
+    }
+    assert!(lost > 0);
+}
+
+#[test]
 fn store_simulation_catches_all_engine_mutants() {
     for (mutant, _) in engine::MUTANTS {
         let settings = Stores::mutant_settings(mutant);

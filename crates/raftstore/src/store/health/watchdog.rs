@@ -60,6 +60,11 @@ impl Watchdog {
         for id in cx.awake.take() {
             cx.awake.push(id);
             let Some(peer) = cx.peers.get(&id) else { continue };
+            if peer.node.is_reset() {
+                found.entry(ProblemKind::ResetReplicas).or_default().push(id);
+                continue;
+            }
+
             let index = peer.node.last_index();
             if has_reached(peer, index) {
                 continue;

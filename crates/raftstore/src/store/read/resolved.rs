@@ -233,7 +233,8 @@ impl Resolver {
         let mut except = Vec::new();
         for claim in &claims {
             match cx.peers.get_mut(&claim.region_id) {
-                Some(peer) if peer.node.term() <= claim.term => {
+                // A reset peer may have forgotten a later term.
+                Some(peer) if peer.node.term() <= claim.term && !peer.node.is_reset() => {
                     if peer.node.term() == claim.term {
                         peer.hibernation.confirm_leader(cx.ticks);
                     }

@@ -72,6 +72,36 @@ fn region_with_quorum_is_not_recovered() {
 }
 
 #[test]
+fn reset_replicas_cost_the_quorum_and_remain_candidates() {
+    let cached = region(1, ("", ""), (3, 1), "1 2 3");
+    let mut survivors =
+        [1, 2, 3].map(|id| store(id, &[(&cached, (6, if id == 1 { 12 } else { 9 }))]));
+    let plan = |survivors: &[Inventory]| plan_regions(&lost_stores(&[]), survivors, &[]);
+
+    survivors[0].replicas[0].is_reset = true;
+    assert!(plan(&survivors).is_complete());
+
+    // The engine of the second store has lost the whole replica.
+    survivors[1] = Inventory { forgotten_id_max: PeerId(100), ..store(2, &[]) };
+    assert_eq!(forced_leaders(&plan(&survivors)), [(1, 1)]);
+    assert_eq!(plan(&survivors).force_leaders[0].lost, [StoreId(1), StoreId(2)]);
+
+    // The third store may have the newest log.
+    assert_eq!(plan(&survivors[..2]).waiting[0].stores, [StoreId(3)]);
+}
+
+#[test]
+fn reset_replica_waits_for_members_that_it_has_forgotten() {
+    let stale = region(1, ("", ""), (1, 1), "1");
+    let mut survivor = store(1, &[(&stale, (6, 6))]);
+    survivor.replicas[0].is_reset = true;
+
+    let cached = region(1, ("", ""), (5, 1), "1 2 3");
+    let plan = plan_regions(&lost_stores(&[3]), &[survivor], &[cached]);
+    assert_eq!((forced_leaders(&plan), &plan.waiting[0].stores), (vec![], &vec![StoreId(2)]));
+}
+
+#[test]
 fn corrupt_replica_is_the_last_resort() {
     let cached = region(1, ("", ""), (5, 1), "1 2 3 4");
     let keys = Some(KeyRange::new("a", "b"));

@@ -43,8 +43,9 @@ pub(super) fn run(global: &Global, args: &LogArgs) -> Result<(), CliError> {
     }
 
     let question = format!(
-        "Replicas without a log forget their latest writes and their votes. If their regions still \
-         have a quorum, replace the store instead. Reset the lost logs in {}?",
+        "The replicas of a store without its log do not vote until a leader has rebuilt them, or \
+         `tinykv recover regions` has chosen them. A region that has no other replica loses the \
+         writes since its last flush. Reset the lost logs in {}?",
         data.display()
     );
     confirm(args.yes, &question)?;

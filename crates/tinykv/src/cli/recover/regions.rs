@@ -32,8 +32,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
      or its disk is still readable, start that store instead, which loses nothing. The stores \
      named here are removed permanently, and their data directories can never be used again.")]
 pub(super) struct RegionsArgs {
-    /// Comma-separated IDs of the stores that are permanently lost.
-    #[arg(long, value_name = "N", value_delimiter = ',', required = true)]
+    /// Comma-separated IDs of the stores that are permanently lost. Omit it if stores have lost only
+    /// their Raft logs.
+    #[arg(long, value_name = "N", value_delimiter = ',')]
     without_store: Vec<u64>,
     /// Skip the confirmation prompt.
     #[arg(long)]
@@ -58,6 +59,13 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         return Err(CliError::new(Code::StoreAlive, message));
     }
 
+    if failed_stores.is_empty() && assessment.plan.force_leaders.is_empty() {
+        let message = "no region can be recovered without naming a lost store";
+        return Err(CliError::new(Code::InvalidRequest, message).with_remedy(
+            "start the stores that are down, or name the permanently lost ones with --without-store",
+        ));
+    }
+
     if assessment.plan.force_leaders.iter().any(ForceLeader::needs_verification) {
         eprintln!(
             "Stores read each chosen replica before its alternatives are deleted. If it is \
@@ -68,13 +76,13 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         warn(global, "this recovery loses data or leaves it unreadable; see the plan");
     }
 
-    confirm(
-        args.yes,
-        &format!(
-            "Permanently remove {} and recover the affected regions?",
-            format_stores(&failed_stores)
-        ),
-    )?;
+    let question = if failed_stores.is_empty() {
+        "Recover these regions?".to_owned()
+    } else {
+        let stores = format_stores(&failed_stores);
+        format!("Permanently remove {stores} and recover the affected regions?")
+    };
+    confirm(args.yes, &question)?;
 
     // Reconnect, because each `block_on` call has its own runtime and connections do not outlive
     // it.
@@ -83,7 +91,16 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     block_on(async {
         let earlier_stages = recovery.progress().await?.stages.len();
         recovery.start(&failed_stores).await?;
-        print_progress(&recovery, earlier_stages).await
+        print_progress(&recovery, earlier_stages).await?;
+
+        // A restarted scheduler resumes only the recovery of regions on lost stores.
+        let remaining = recovery.plan(&failed_stores).await?.plan.force_leaders.len();
+        if remaining > 0 {
+            let message = format!("{} still without a quorum", count(remaining, "region"));
+            let error = CliError::new(Code::NotLeader, message);
+            return Err(error.with_remedy("run this command again"));
+        }
+        Ok(())
     })
 }
 
@@ -121,9 +138,12 @@ fn stage_text(stage: &Stage) -> String {
 /// Formats the recovery plan as human-readable text.
 fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
     let Assessment { plan, unreachable, .. } = assessment;
+    let scope = match failed_stores {
+        [] => "with all stores".to_owned(),
+        _ => format!("without {}", format_stores(failed_stores)),
+    };
     let mut out = format!(
-        "without {}: {} lost quorum, {} lost all replicas, {} unaffected\n",
-        format_stores(failed_stores),
+        "{scope}: {} lost quorum, {} lost all replicas, {} unaffected\n",
         count(plan.force_leaders.len(), "region"),
         count(plan.empty.len(), "range"),
         count(plan.healthy, "region"),

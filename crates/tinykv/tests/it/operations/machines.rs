@@ -66,10 +66,9 @@ pub(super) fn debug_bundle(section: &Section, site: &mut Site) {
 }
 
 pub(super) fn check_health(section: &Section, site: &mut Site) {
-    let status = section.command("tinykv status");
     site.wait_until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
     site.kill("store-3");
-    let result = site.run_at("shell", status);
+    let result = site.run_at("shell", "tinykv status");
     assert_eq!(result.code, 8, "{result:?}");
     let address = site.map_addresses("10.0.0.3:20160");
     assert!(result.out.contains(&format!("unreachable at {address}")), "{result:?}");
@@ -269,20 +268,37 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
 }
 
 pub(super) fn recover_lost_logs(section: &Section, site: &mut Site) {
-    let lost = format!("{},{}", site.store_id(2), site.store_id(3));
-    site.lose("store-2");
-    site.lose("store-3");
+    let reset = section.command("tinykv recover log");
+    let lose_log = |site: &mut Site, store: usize| {
+        let node = format!("store-{store}");
+        site.remove(&format!("{node}/store/store-1/raft"));
+        let reset = reset.replace("DIR", &format!("../{node}/store"));
+        site.ok(&format!("{reset} --yes"));
+        site.start_store(store);
+    };
+    let status = section.command("tinykv status");
+    let status = |site: &Site| site.run_at("shell", status);
+
+    // The other two replicas repair a reset one, so unsafe recovery has nothing to do.
     site.stop("store-1");
-    site.remove("store-1/store/store-1/raft");
+    lose_log(site, 1);
+    site.wait_until("the replica is repaired", |site| status(site).code == 0);
+    let recover = format!("{} --yes", section.command("tinykv recover regions"));
+    assert_ne!(site.run_at("shell", &recover).code, 0);
 
-    let reset = section.command("tinykv recover log").replace("DIR", "../store-1/store");
-    site.ok(&format!("{reset} --yes"));
-    site.start_store(1);
+    // Two reset replicas wait for the operator, whose recovery keeps the newest write.
+    site.stop("store-1");
+    site.ok("tinykv put x 3");
+    site.stop("store-2");
+    lose_log(site, 1);
+    lose_log(site, 2);
+    site.wait_until("the status reports both stores", |site| {
+        status(site).out.matches("has lost its Raft log").count() == 2
+    });
 
-    let recover = format!("tinykv recover regions --without-store {lost} --yes");
-    site.wait_until("the region is recovered", |site| site.run_at("shell", &recover).code == 0);
-    assert_eq!(site.ok("tinykv get x"), "1\n");
-    site.ok("tinykv put x 2");
+    site.ok(&recover);
+    assert_eq!(site.ok("tinykv get x"), "3\n");
+    site.wait_until("the replicas are rebuilt", |site| status(site).code == 0);
     site.ok("tinykv verify");
 }
 

@@ -9,7 +9,7 @@
 //!    cluster must keep serving with bounded resources.
 //! 4. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
 //!    be destroyed, and the regions must cover the key space exactly once.
-//! 5. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
+//! 5. **Loss** (only in some runs): at least half of the stores or their logs are lost, and the
 //!    cluster is recovered from the surviving stores. The cluster must converge again, and a region
 //!    that had a surviving replica must not lose any data. The loss may interrupt merges, and one
 //!    survivor may be corrupt.
@@ -177,10 +177,7 @@ impl Cluster {
 
     /// Takes a machine out of service by crashing it, isolating it or stalling its disk.
     fn take_down(&mut self, machine: MachineId) {
-        if self.machines_serving_suspect().contains(&machine) {
-            self.record_fault_at_suspect();
-        }
-
+        self.record_fault_on(machine);
         self.dead.insert(machine);
         match self.rng.range(0..3) {
             0 => self.world.crash(machine),
@@ -336,6 +333,10 @@ impl Cluster {
 
         let mut survivors: BTreeSet<_> = self.world.harness.stores.iter().copied().collect();
         for machine in lost {
+            if self.keeps_engine() {
+                self.lose_log(machine);
+                continue;
+            }
             let store = self.world.harness.stores[machine];
             self.world.crash(machine);
             self.dead.insert(machine);
@@ -378,7 +379,7 @@ impl Cluster {
 
     /// Returns true if a process is running on every machine. A store cannot register and start
     /// until there is a scheduler leader.
-    fn all_running(&self) -> bool {
+    pub(super) fn all_running(&self) -> bool {
         (0..self.world.len()).all(|machine| self.world.process(machine).is_some())
     }
 
@@ -489,7 +490,7 @@ impl Cluster {
     /// - All other machines are running, and no other store is about to be declared down.
     /// - Every region with a peer on the machine keeps its quorum without that peer and without the
     ///   peers on stores that were lost earlier.
-    /// - No replica is corrupt.
+    /// - No replica is corrupt or reset.
     /// - No log contains an unapplied conf change, and all peers agree on their region's epoch.
     /// - The scheduler is not recovering from a disk rollback. That recovery needs a report from
     ///   every store.
@@ -506,6 +507,7 @@ impl Cluster {
                 .all(is_responsive)
             || self.world.harness.is_rolled_back
             || self.world.corrupt_machines().next().is_some()
+            || !self.placement.reset_stores.is_empty()
         {
             return false;
         }
