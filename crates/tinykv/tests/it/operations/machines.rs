@@ -66,9 +66,10 @@ pub(super) fn debug_bundle(section: &Section, site: &mut Site) {
 }
 
 pub(super) fn check_health(section: &Section, site: &mut Site) {
+    let status = section.command("tinykv status");
     site.wait_until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
     site.kill("store-3");
-    let result = site.run_at("shell", "tinykv status");
+    let result = site.run_at("shell", status);
     assert_eq!(result.code, 8, "{result:?}");
     let address = site.map_addresses("10.0.0.3:20160");
     assert!(result.out.contains(&format!("unreachable at {address}")), "{result:?}");
