@@ -283,6 +283,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
         self.inner().map_or(Ok(Scrubbed::NOTHING), |inner| inner.scrub(bytes_max))
     }
 
+    /// Checks that the next start would find the SSTs, and writes back those that are still open.
+    /// Returns the damaged ones. A large engine needs several calls to check them all.
+    fn check_files(&self) -> runtime::file_guard::Outcomes {
+        self.inner().map_or(Vec::new(), |inner| inner.check_files())
+    }
+
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
     fn flush(&self) -> Result<()>;
 

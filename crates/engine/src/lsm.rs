@@ -342,6 +342,15 @@ impl Engine for Lsm {
         self.core.checked(|| self.core.scrub(bytes_max))
     }
 
+    fn check_files(&self) -> runtime::file_guard::Outcomes {
+        let discoveries = self.core.damage().discoveries();
+        let outcomes = self.core.files.check();
+        if self.core.damage().discoveries() > discoveries {
+            self.core.compactor.notify();
+        }
+        outcomes
+    }
+
     fn survives_full_disk(&self) -> bool {
         true
     }

@@ -589,6 +589,10 @@ fn database_options(options: &Options) -> RocksOptions {
 /// short keeps concurrent fsyncs fast, especially those of the Raft log.
 fn enable_incremental_sync(out: &mut RocksOptions) {
     const STEP: u64 = 1 << 20;
+    // RocksDB fails a write if `sync_file_range` does not support the flags that it passes.
+    if !runtime::platform::can_start_writeback() {
+        return;
+    }
     out.set_bytes_per_sync(STEP);
     out.set_wal_bytes_per_sync(STEP);
     out.set_strict_bytes_per_sync(true);

@@ -1,11 +1,16 @@
 //! Process-wide state shared by all scheduler members and stores in a process.
 
-use std::sync::Arc;
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-use config::{ApiModeSource, StartError, StopCause};
+use config::{ApiModeSource, Config, StartError, StopCause};
 use runtime::{
     Clock, Fs,
-    file_guard::FileGuard,
+    file_guard::{FileGuard, Kind, Outcomes},
     real::{RealClock, RealFs},
     retry_fs::Retrying,
 };
@@ -14,6 +19,7 @@ use types::{Code, sync::Mutex};
 
 use crate::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
+    auth::Authorizer,
     net::{
         acceptor::{Acceptor, Access},
         connections::DescriptorSupplier,
@@ -48,20 +54,77 @@ pub struct Process {
     pub store_listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
-/// Returns false for the files that a node recreates, or that an operator may delete to free space.
-fn is_needed_to_start(path: &std::path::Path) -> bool {
-    let is_reserve = path.file_name().is_some_and(|name| name.eq_ignore_ascii_case("RESERVE"));
-    !is_reserve && !path.parent().is_some_and(|dir| dir.ends_with("snapshots"))
+/// Returns `None` for the files that a node recreates, or that an operator may delete to free space.
+fn kind_of(path: &Path) -> Option<Kind> {
+    let dir = path.parent()?.file_name().unwrap_or_default().to_string_lossy();
+    if path.file_name()?.eq_ignore_ascii_case("RESERVE") {
+        // On a full disk, a scheduler keeps its state in the reserve.
+        return dir.starts_with("scheduler").then_some(Kind::Reserve);
+    }
+    match &*dir {
+        "snapshots" => None,
+        "raft" if path.extension().is_some_and(|it| it == "log" || it == "spare") => {
+            Some(Kind::Log)
+        }
+        _ => Some(Kind::Metadata),
+    }
+}
+
+/// Checks the certificates, the roles file and the key files as a start would.
+fn check_security_files(
+    config: &Config,
+    check_keys: impl Fn(&Config) -> Result<(), StartError>,
+) -> Outcomes {
+    let security = &config.security;
+    let files = security.files();
+    if let Some(path) = files.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
+        return vec![(path.clone(), Err(io::ErrorKind::NotFound.into()))];
+    }
+
+    let mut checked: Vec<(&PathBuf, _)> = Vec::new();
+    if security.encrypts_data() {
+        checked.push((&security.encryption_key_file, check_keys(config)));
+    }
+    // A pipe can be read only once.
+    if [&security.ca_path, &security.cert_path, &security.key_path].iter().all(|it| it.is_file()) {
+        checked.push((&security.cert_path, security.open().map(drop)));
+    }
+    if security.roles_path.is_file() {
+        let roles = Authorizer::open(&security.roles_path, config.storage.api);
+        checked.push((&security.roles_path, roles.map(drop)));
+    }
+
+    let failure = |(path, result): (&PathBuf, Result<(), StartError>)| {
+        Some((path.clone(), Err(io::Error::other(result.err()?.to_string()))))
+    };
+    checked.into_iter().filter_map(failure).collect()
+}
+
+/// Logs the outcomes of a check. A cleanup job can damage 100,000 files at once.
+fn log_outcomes(outcomes: &Outcomes) {
+    const LINES_MAX: usize = 32;
+    for (path, outcome) in outcomes.iter().take(LINES_MAX) {
+        let path = path.display();
+        match outcome {
+            Ok(()) => tracing::error!(%path, "restored a file that another program has damaged"),
+            Err(error) => {
+                tracing::error!(%path, %error, "a file is missing, so this node cannot restart")
+            }
+        }
+    }
+    if outcomes.len() > LINES_MAX {
+        tracing::error!(count = outcomes.len() - LINES_MAX, "further files were damaged");
+    }
 }
 
 impl Process {
     /// Creates a running process with the real clock and file system.
     pub fn new(access: Access) -> Process {
-        let files =
-            FileGuard::new(Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier)));
+        let fs = Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier));
+        let files = FileGuard::new(fs.clone());
         Process {
             clock: Arc::new(RealClock::new()),
-            fs: files.wrap_logs(is_needed_to_start),
+            fs: files.wrap(fs, kind_of),
             files,
             access,
             phase: watch::Sender::new(Phase::Running),
@@ -73,28 +136,33 @@ impl Process {
         }
     }
 
-    /// Keeps restoring or reporting deleted files, for the last time when the process drains.
-    pub async fn guard_files(self, config: Arc<config::Config>) {
-        const INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    /// Keeps restoring or reporting damaged files, for the last time when the process drains.
+    /// `check_keys` tells whether the key files decrypt the data directory.
+    pub async fn guard_files(
+        self,
+        config: Arc<Config>,
+        check_keys: impl Fn(&Config) -> Result<(), StartError> + Send + 'static,
+    ) {
+        const INTERVAL: Duration = Duration::from_secs(5);
+
+        if !config.is_in_memory() {
+            self.files.set_data_dir(&config.node.data_dir);
+        }
+        self.files.add_check(move || check_security_files(&config, &check_keys));
 
         let mut is_draining = false;
         while !is_draining {
             let draining = crate::net::listen::until_draining(self.phase());
             is_draining = tokio::time::timeout(INTERVAL, draining).await.is_ok();
 
-            let files = Arc::clone(&self.files);
-            let external = config.security.files();
-            let checked = tokio::task::spawn_blocking(move || files.check(&external));
-            for (path, outcome) in checked.await.unwrap_or_default() {
-                let path = path.display();
-                match outcome {
-                    Ok(()) => {
-                        tracing::error!(%path, "restored a file that another program has deleted")
-                    }
-                    Err(error) => {
-                        tracing::error!(%path, %error, "a file is missing, so this node cannot restart")
-                    }
-                }
+            // One check restores only some of the SSTs.
+            let mut has_work = true;
+            while has_work {
+                let files = Arc::clone(&self.files);
+                let checked = tokio::task::spawn_blocking(move || files.check());
+                let outcomes = checked.await.unwrap_or_default();
+                log_outcomes(&outcomes);
+                has_work = self.files.lacks_files() && outcomes.iter().any(|(_, it)| it.is_ok());
             }
         }
     }

@@ -1,36 +1,61 @@
-//! Notices when another program deletes a file that the next start needs, and writes it back.
+//! Notices when another program deletes, renames, replaces or truncates a file that the next start
+//! needs, and writes it back.
 //!
-//! A deleted file lives on while it is open, so a node would keep acknowledging writes to it. The
-//! guard keeps each such file open, and copies it back to its path. If that fails, the node's logs
-//! behave like a full disk until a later attempt succeeds.
+//! A file lives on while it is open, so a node would keep acknowledging writes to it. The guard
+//! keeps each such file open, and compares it with the file at its path. A descriptor does not
+//! survive a truncation, so the guard also keeps small files in memory. While a Raft log cannot be
+//! written back, the logs behave like a full disk.
+//!
+//! SSTs are too many for that. The engine checks them, through [`FileGuard::add_check`].
+
+mod guarded;
 
 use std::{
-    collections::BTreeMap,
-    io,
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
 
-use types::sync::{Mutex, RwLock};
+use types::sync::Mutex;
 
-use crate::{File, Fs, fs::FileLock};
+use self::guarded::{Guarded, GuardedFile};
+pub use self::guarded::{Source, write_back};
+use crate::{
+    File, Fs,
+    fs::{FileLock, Stat},
+};
 
-const COPY_BYTES: usize = 1 << 20;
+/// The damaged files that a check has found, and whether it has restored each.
+pub type Outcomes = Vec<(PathBuf, io::Result<()>)>;
 
-/// The current descriptor of a guarded file. All users of the file share it.
-type Handle = Arc<RwLock<Arc<dyn File>>>;
+type Files = BTreeMap<PathBuf, Arc<Guarded>>;
+type Check = Box<dyn Fn() -> Outcomes + Send>;
+
+/// Determines how a file is guarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kind {
+    /// A small file, which is also kept in memory.
+    Metadata,
+    /// A segment of a store's Raft log. None accepts a write while one is lost.
+    Log,
+    /// A file that mostly holds space.
+    Reserve,
+}
 
 /// The files that a process needs to start again.
-#[derive(Debug)]
 pub struct FileGuard {
     fs: Arc<dyn Fs>,
+    data_dir: OnceLock<PathBuf>,
     /// A file's name changes only under this lock.
-    files: Mutex<BTreeMap<PathBuf, Handle>>,
-    has_lost_data: Arc<AtomicBool>,
-    missing: Mutex<Vec<PathBuf>>,
+    files: Mutex<Files>,
+    checks: Mutex<Vec<Check>>,
+    has_lost_log: Arc<AtomicBool>,
+    missing: Mutex<BTreeSet<PathBuf>>,
 }
 
 /// A file system that registers its files with a [`FileGuard`].
@@ -38,14 +63,7 @@ pub struct FileGuard {
 struct GuardedFs {
     inner: Arc<dyn Fs>,
     guard: Arc<FileGuard>,
-    is_needed: fn(&Path) -> bool,
-    is_blocked: Arc<AtomicBool>,
-}
-
-#[derive(Debug)]
-struct GuardedFile {
-    handle: Handle,
-    is_blocked: Arc<AtomicBool>,
+    kind_of: fn(&Path) -> Option<Kind>,
 }
 
 impl FileGuard {
@@ -53,39 +71,54 @@ impl FileGuard {
     pub fn new(fs: Arc<dyn Fs>) -> Arc<FileGuard> {
         Arc::new(FileGuard {
             fs,
+            data_dir: OnceLock::new(),
             files: Mutex::default(),
-            has_lost_data: Arc::default(),
+            checks: Mutex::default(),
+            has_lost_log: Arc::default(),
             missing: Mutex::default(),
         })
     }
 
-    /// Guards the needed files of `inner`, from their first use until their removal.
-    pub fn wrap(self: &Arc<Self>, inner: Arc<dyn Fs>, is_needed: fn(&Path) -> bool) -> Arc<dyn Fs> {
-        Arc::new(GuardedFs { inner, guard: self.clone(), is_needed, is_blocked: Arc::default() })
+    /// Lets the guard recreate missing directories while `data_dir` exists. It never recreates
+    /// `data_dir`, which may be on a volume that is gone, or have been removed on purpose.
+    pub fn set_data_dir(&self, data_dir: &Path) {
+        self.data_dir.get_or_init(|| data_dir.to_owned());
     }
 
-    /// Like [`FileGuard::wrap`], but the files accept no writes while any guarded file is lost.
-    pub fn wrap_logs(self: &Arc<Self>, is_needed: fn(&Path) -> bool) -> Arc<dyn Fs> {
-        let is_blocked = Arc::clone(&self.has_lost_data);
-        Arc::new(GuardedFs { inner: self.fs.clone(), guard: self.clone(), is_needed, is_blocked })
+    /// Guards the files of `inner` that have a kind, from their first use until their removal.
+    pub fn wrap(
+        self: &Arc<Self>,
+        inner: Arc<dyn Fs>,
+        kind_of: fn(&Path) -> Option<Kind>,
+    ) -> Arc<dyn Fs> {
+        Arc::new(GuardedFs { inner, guard: self.clone(), kind_of })
     }
 
-    /// Restores the deleted files, and checks that the `external` ones exist. Returns the outcome
-    /// for each file that was restored or has newly gone missing.
-    pub fn check(&self, external: &[PathBuf]) -> Vec<(PathBuf, io::Result<()>)> {
-        let paths = Vec::from_iter(self.files.lock().keys().cloned());
+    /// Adds a check of other files. It must return a missing file each time, until that is back.
+    pub fn add_check(&self, check: impl Fn() -> Outcomes + Send + 'static) {
+        self.checks.lock().push(Box::new(check));
+    }
+
+    /// Checks all files, and restores those that it can. Returns the outcome for each file that was
+    /// restored or has newly gone missing.
+    pub fn check(&self) -> Outcomes {
+        let files = self.files.lock().clone();
         let mut outcomes = Vec::new();
-        for path in paths.into_iter().filter(|path| self.is_deleted(path)) {
+        let mut has_lost_log = false;
+        for (path, file) in files {
+            if !file.is_damaged(&*self.fs, &path) {
+                continue;
+            }
+
+            // The node itself may have renamed or removed the file, so check again under the lock.
             let restored = self.restore(&self.files.lock(), &path);
+            has_lost_log |= restored.is_err() && file.kind == Kind::Log;
             if !matches!(restored, Ok(false)) {
                 outcomes.push((path, restored.map(drop)));
             }
         }
-        let has_lost_data = outcomes.iter().any(|(_, outcome)| outcome.is_err());
-        self.has_lost_data.store(has_lost_data, Ordering::SeqCst);
-
-        let deleted = external.iter().filter(|path| self.is_deleted(path));
-        outcomes.extend(deleted.map(|path| (path.clone(), Err(io::ErrorKind::NotFound.into()))));
+        self.has_lost_log.store(has_lost_log, Ordering::SeqCst);
+        outcomes.extend(self.checks.lock().iter().flat_map(|check| check()));
 
         let failures = outcomes.iter().filter(|(_, outcome)| outcome.is_err());
         let missing = failures.map(|(path, _)| path.clone()).collect();
@@ -99,90 +132,109 @@ impl FileGuard {
         !self.missing.lock().is_empty()
     }
 
-    fn is_deleted(&self, path: &Path) -> bool {
-        // Other checks report a failing disk.
-        matches!(self.fs.exists(path), Ok(false))
-    }
-
-    /// Writes a guarded file back if it was deleted, and returns whether it was. A missing directory
-    /// is not recreated, because its other files are lost.
-    fn restore(&self, files: &BTreeMap<PathBuf, Handle>, path: &Path) -> io::Result<bool> {
-        let Some(handle) = files.get(path).filter(|_| self.is_deleted(path)) else {
+    /// Writes a guarded file back if it is damaged, and returns whether it was.
+    fn restore(&self, files: &Files, path: &Path) -> io::Result<bool> {
+        let Some(file) = files.get(path).filter(|file| file.is_damaged(&*self.fs, path)) else {
             return Ok(false);
         };
+        self.in_dir(path.parent(), || file.restore(&*self.fs, path)).map(|()| true)
+    }
 
-        // The lock keeps writes from going to the old file during the copy.
-        let mut file = handle.write();
-        let temporary = path.with_added_extension("restored.tmp");
-        let restored = self.fs.open(&temporary)?;
-        if let Err(error) = copy(&**file, &*restored) {
-            return self.fs.remove(&temporary).and(Err(error));
+    /// Runs `operation`, and repeats it after recreating `dir` if that is missing.
+    fn in_dir<T>(
+        &self,
+        dir: Option<&Path>,
+        operation: impl Fn() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let (data_dir, dir) = match (operation(), self.data_dir.get().zip(dir)) {
+            (Err(error), Some(dirs)) if error.kind() == io::ErrorKind::NotFound => dirs,
+            (result, _) => return result,
+        };
+        if !self.fs.exists(data_dir)? {
+            // A node outlasts a full disk. Any other error would stop it, and close its files.
+            let message = format!("the data directory {} is missing", data_dir.display());
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
 
-        self.fs.rename(&temporary, path)?;
-        *file = restored;
-        self.fs.sync_dir(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
-        Ok(true)
+        let missing = dir.ancestors().take_while(|dir| matches!(self.fs.stat(dir), Ok(None)));
+        let count = missing.count();
+        self.fs.create_dir_all(dir)?;
+        for parent in dir.ancestors().skip(1).take(count) {
+            self.fs.sync_dir(parent)?;
+        }
+        operation()
     }
 }
 
-fn copy(from: &dyn File, to: &dyn File) -> io::Result<()> {
-    let len = from.len()?;
-    let mut buffer = vec![0; COPY_BYTES];
-    for offset in (0..len).step_by(COPY_BYTES) {
-        let chunk = &mut buffer[..(len - offset).min(COPY_BYTES as u64) as usize];
-        from.read_exact_at(chunk, offset)?;
-        to.write_all_at(chunk, offset)?;
+impl fmt::Debug for FileGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("FileGuard")
     }
-    to.set_len(len)?;
-    to.sync()
 }
 
 impl GuardedFs {
     /// Removes a file with `remove`, which returns whether it has.
     fn unlink(&self, path: &Path, remove: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
         // Freeing a large file is slow, so that happens without the lock.
-        let Some(handle) = self.guard.files.lock().remove(path) else { return remove() };
-        let removed = if self.guard.is_deleted(path) { Ok(true) } else { remove() };
+        let Some(file) = self.guard.files.lock().remove(path) else { return remove() };
+        let removed = if matches!(self.stat(path), Ok(None)) { Ok(true) } else { remove() };
         if !matches!(removed, Ok(true)) {
-            self.guard.files.lock().insert(path.to_owned(), handle);
+            self.guard.files.lock().insert(path.to_owned(), file);
         }
         removed
+    }
+
+    /// Leaves a truncated file to the next check, because an error here would stop the node.
+    fn restore_if_possible(&self, files: &Files, path: &Path) -> io::Result<()> {
+        match self.guard.restore(files, path) {
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Guards `file`, unless `path` is guarded already.
+    fn register(&self, path: &Path, kind: Kind, file: &Arc<dyn File>) -> io::Result<Arc<Guarded>> {
+        if let Some(guarded) = self.guard.files.lock().get(path) {
+            return Ok(Arc::clone(guarded));
+        }
+        let guarded = Arc::new(Guarded::new(Arc::clone(file), kind)?);
+        Ok(Arc::clone(self.guard.files.lock().entry(path.to_owned()).or_insert(guarded)))
     }
 }
 
 impl Fs for GuardedFs {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        if !(self.is_needed)(path) {
-            return self.inner.open(path);
-        }
+        let open = || self.guard.in_dir(path.parent(), || self.inner.open(path));
+        let Some(kind) = (self.kind_of)(path) else { return open() };
 
         // Opening a deleted file would create an empty one.
-        self.guard.restore(&self.guard.files.lock(), path)?;
-        let file = self.inner.open(path)?;
-        let new = || Arc::new(RwLock::new(file.clone()));
-        let handle = self.guard.files.lock().entry(path.to_owned()).or_insert_with(new).clone();
-        *handle.write() = file;
-        Ok(Arc::new(GuardedFile { handle, is_blocked: Arc::clone(&self.is_blocked) }))
+        self.restore_if_possible(&self.guard.files.lock(), path)?;
+        let file = open()?;
+        let guarded = self.register(path, kind, &file)?;
+        let is_blocked = (kind == Kind::Log).then(|| Arc::clone(&self.guard.has_lost_log));
+        Ok(Arc::new(GuardedFile::new(guarded, file, is_blocked)))
     }
 
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        let Some(kind) = (self.kind_of)(path) else { return self.inner.read(path) };
+
+        // The caller must not build on the contents of a damaged file.
+        self.guard.restore(&self.guard.files.lock(), path)?;
         let bytes = self.inner.read(path)?;
-        if bytes.is_some() && (self.is_needed)(path) {
-            let handle = Arc::new(RwLock::new(self.inner.open_existing(path)?));
-            self.guard.files.lock().entry(path.to_owned()).or_insert(handle);
+        if bytes.is_some() {
+            self.register(path, kind, &self.inner.open_existing(path)?)?;
         }
         Ok(bytes)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut files = self.guard.files.lock();
-        self.guard.restore(&files, from)?;
+        self.restore_if_possible(&files, from)?;
         self.inner.rename(from, to)?;
 
         files.remove(to);
-        if let Some(handle) = files.remove(from).filter(|_| (self.is_needed)(to)) {
-            files.insert(to.to_owned(), handle);
+        if let Some(file) = files.remove(from).filter(|_| (self.kind_of)(to).is_some()) {
+            files.insert(to.to_owned(), file);
         }
         Ok(())
     }
@@ -215,12 +267,17 @@ impl Fs for GuardedFs {
         self.inner.exists(path)
     }
 
+    fn stat(&self, path: &Path) -> io::Result<Option<Stat>> {
+        self.inner.stat(path)
+    }
+
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         self.inner.list(path)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_dir(path)
+        // A missing directory means that the fsync has not started.
+        self.guard.in_dir(Some(path), || self.inner.sync_dir(path))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
@@ -236,85 +293,97 @@ impl Fs for GuardedFs {
     }
 }
 
-impl File for GuardedFile {
-    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.is_blocked.load(Ordering::SeqCst) {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "a data file was deleted"));
-        }
-        self.handle.read().write_all_at(bytes, offset)
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.handle.read().len()
-    }
-
-    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.handle.read().read_exact_at(bytes, offset)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.handle.read().set_len(len)
-    }
-
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        self.handle.read().allocate(len)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.handle.read().sync()
-    }
-
-    fn start_writeback(&self) -> io::Result<()> {
-        self.handle.read().start_writeback()
-    }
-
-    fn evict_from(&self, offset: u64) {
-        self.handle.read().evict_from(offset);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::real::RealFs;
 
+    fn guard(dir: &Path) -> (Arc<FileGuard>, Arc<dyn Fs>) {
+        let guard = FileGuard::new(Arc::new(RealFs));
+        guard.set_data_dir(dir);
+        let kind_of =
+            |path: &Path| Some(if path.ends_with("log") { Kind::Log } else { Kind::Metadata });
+        (guard.clone(), guard.wrap(Arc::new(RealFs), kind_of))
+    }
+
     #[test]
-    fn deleted_files_come_back_with_earlier_and_later_writes() {
+    fn files_come_back_with_earlier_and_later_writes() {
         let dir = tempfile::tempdir().unwrap();
         let [log, format, old] = ["log", "FORMAT", "old"].map(|name| dir.path().join(name));
-        let guard = FileGuard::new(Arc::new(RealFs));
-        let fs = guard.wrap_logs(|_| true);
+        let (guard, fs) = guard(dir.path());
         fs.replace(&format, b"format").unwrap();
         fs.replace(&old, b"old").unwrap();
         fs.remove(&old).unwrap();
         let file = fs.open(&log).unwrap();
 
-        RealFs.remove(&log).unwrap();
-        RealFs.remove(&format).unwrap();
+        RealFs.replace(&log, b"other").unwrap();
+        std::fs::write(&format, b"FORMAT").unwrap();
         file.write_all_at(b"a", 0).unwrap();
-        assert_eq!(guard.check(&[]).len(), 2);
+        assert_eq!(guard.check().len(), 2);
         file.write_all_at(b"b", 1).unwrap();
 
-        assert!(!guard.lacks_files());
+        assert!(guard.check().is_empty() && !guard.lacks_files());
         assert_eq!(RealFs.read(&log).unwrap().unwrap(), b"ab");
         assert_eq!(RealFs.read(&format).unwrap().unwrap(), b"format");
-        assert_eq!(RealFs.list(dir.path()).unwrap(), [format, log]);
+        assert_eq!(RealFs.read(&log.with_extension("displaced")).unwrap().unwrap(), b"other");
+        assert!(!old.exists());
     }
 
     #[test]
-    fn log_accepts_no_write_until_its_directory_is_back() {
+    fn append_does_not_hide_a_truncation() {
         let dir = tempfile::tempdir().unwrap();
-        let guard = FileGuard::new(Arc::new(RealFs));
-        let file = guard.wrap_logs(|_| true).open(&dir.path().join("log")).unwrap();
+        let path = dir.path().join("log");
+        let (guard, fs) = guard(dir.path());
+        let file = fs.open(&path).unwrap();
+        file.write_all_at(&[1; 20_000], 0).unwrap();
+
+        RealFs.open(&path).unwrap().set_len(10_000).unwrap();
+        file.write_all_at(b"a", 20_000).unwrap();
+        assert!(matches!(guard.check()[..], [(_, Err(_))]));
+        assert_eq!(file.write_all_at(b"b", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+
+    #[test]
+    fn links_modes_and_recycling_raise_no_alarm() {
+        let dir = tempfile::tempdir().unwrap();
+        let [log, spare, link] = ["log", "spare", "link"].map(|name| dir.path().join(name));
+        let (guard, fs) = guard(dir.path());
+        fs.open(&log).unwrap().write_all_at(&[1; 20_000], 0).unwrap();
+        std::fs::hard_link(&log, link).unwrap();
+        std::fs::set_permissions(&log, dir.path().metadata().unwrap().permissions()).unwrap();
+
+        std::thread::scope(|scope| {
+            let recycler = scope.spawn(|| {
+                for round in 0..200 {
+                    fs.rename(&log, &spare).unwrap();
+                    fs.rename(&spare, &log).unwrap();
+                    let file = fs.open(&log).unwrap();
+                    file.set_len(100).unwrap();
+                    file.write_all_at(&[round; 20_000], 50).unwrap();
+                }
+            });
+            while !recycler.is_finished() {
+                assert!(guard.check().is_empty());
+            }
+        });
+        assert!(guard.check().is_empty());
+    }
+
+    #[test]
+    fn log_accepts_no_write_until_the_data_directory_is_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let (guard, fs) = guard(dir.path());
+        let file = fs.open(&dir.path().join("store/raft/log")).unwrap();
 
         std::fs::remove_dir_all(&dir).unwrap();
-        assert!(matches!(guard.check(&[])[..], [(_, Err(_))]));
-        assert!(guard.check(&[]).is_empty() && guard.lacks_files());
+        assert!(matches!(guard.check()[..], [(_, Err(_))]));
+        assert!(guard.check().is_empty() && guard.lacks_files());
         assert_eq!(file.write_all_at(b"a", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
 
-        // A missing external file blocks nothing.
+        // Another missing file blocks nothing.
         RealFs.create_dir_all(dir.path()).unwrap();
-        guard.check(&[dir.path().join("key")]);
+        guard.add_check(|| vec![("key".into(), Err(io::ErrorKind::NotFound.into()))]);
+        guard.check();
         assert!(guard.lacks_files());
         file.write_all_at(b"a", 0).unwrap();
     }

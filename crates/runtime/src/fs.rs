@@ -41,6 +41,12 @@ pub trait Fs: fmt::Debug + Send + Sync {
     /// Returns true if `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
+    /// Describes the file at `path`, or returns `None` if there is none. May fail with `Unsupported`
+    /// if no other process can access the file system.
+    fn stat(&self, _path: &Path) -> io::Result<Option<Stat>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns the paths of the entries in `dir`, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
@@ -109,6 +115,11 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Returns the size of the file in bytes.
     fn len(&self) -> io::Result<u64>;
 
+    /// Like [`Fs::stat`], for the open file.
+    fn stat(&self) -> io::Result<Stat> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns true if the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
@@ -121,6 +132,11 @@ pub trait File: fmt::Debug + Send + Sync {
     /// the disk. An error counts as a miss, so that an ordinary read reports it.
     fn read_cached(&self, _bytes: &mut [u8], _offset: u64) -> Cached {
         Cached::Unknown
+    }
+
+    /// Returns true if a miss of [`read_cached`](File::read_cached) starts a disk read.
+    fn miss_starts_read(&self) -> bool {
+        false
     }
 
     /// Like [`read_exact_at`](File::read_exact_at), but bypasses the page cache where possible.
@@ -168,6 +184,16 @@ pub trait File: fmt::Debug + Send + Sync {
 
     /// Advises the OS to drop the file's clean pages from the page cache, starting at `offset`.
     fn evict_from(&self, _offset: u64) {}
+}
+
+/// The identity and the length of a file. A new link, owner or mode changes neither.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stat {
+    /// The device and the inode.
+    pub id: (u64, u64),
+    /// The size in bytes.
+    pub len: u64,
 }
 
 /// The outcome of [`File::read_cached`].

@@ -2,6 +2,9 @@
 //!
 //! Each platform has a submodule with the same functions. Other crates call these functions instead
 //! of reading `/proc` or calling libc.
+//!
+//! A call that only improves performance is optional. Kernels, file systems and sandboxes may lack
+//! it, so its absence is never an error. [`fallbacks`] names the calls that are missing.
 
 #[cfg(not(target_vendor = "apple"))]
 mod linux;
@@ -15,21 +18,43 @@ use linux as os;
 #[cfg(target_vendor = "apple")]
 use macos as os;
 pub(crate) use os::{
-    allocate, disable_readahead, disk_space, evict_from, is_on_tmpfs, prefetch, read_cached,
-    read_direct, root_only_bytes, since_boot, sync_data, sync_dir,
+    allocate, disable_readahead, disk_space, evict_from, is_on_tmpfs, miss_starts_read, prefetch,
+    read_cached, read_direct, root_only_bytes, since_boot, sync_data, sync_dir,
 };
 pub use os::{
-    allow_huge_pages, cgroup_memory_limit, is_in_memory, max_open_files, physical_memory,
-    resident_bytes, start_writeback,
+    allow_huge_pages, can_start_writeback, cgroup_memory_limit, fallbacks, is_in_memory,
+    max_open_files, physical_memory, resident_bytes, start_writeback,
 };
 use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
     time::{ClockId, clock_gettime},
 };
 
+/// A missing optional system call.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Fallback {
+    /// The name of the call or of its flag.
+    pub call: &'static str,
+    /// What a node does without the call.
+    pub effect: &'static str,
+}
+
+impl Fallback {
+    const NOWAIT: Fallback =
+        Fallback::new("RWF_NOWAIT", "each miss of the block cache moves to another thread");
+    const DIRECT: Fallback = Fallback::new("O_DIRECT", "background reads fill the page cache");
+    const ALLOCATE: Fallback = Fallback::new("fallocate", "space is reserved by writing zeros");
+
+    const fn new(call: &'static str, effect: &'static str) -> Fallback {
+        Fallback { call, effect }
+    }
+}
+
 /// Returns the CPU time that all threads of this process have used, in user and kernel mode.
+/// Returns zero if the system does not report it.
 pub fn cpu_time() -> Duration {
-    read_clock(ClockId::ProcessCPUTime)
+    try_read_clock(libc::CLOCK_PROCESS_CPUTIME_ID).unwrap_or_default()
 }
 
 /// Returns the number of files and sockets that this process has open.
@@ -64,6 +89,16 @@ pub fn hostname() -> Option<String> {
 
     let name = CStr::from_bytes_until_nul(&name).ok()?;
     Some(name.to_string_lossy().into_owned())
+}
+
+/// Reads a CPU clock. That takes a system call, and rustix would panic if a sandbox denied it.
+pub(crate) fn try_read_clock(clock: libc::clockid_t) -> Option<Duration> {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` outlives the call.
+    if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
+        return None;
+    }
+    Some(Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?))
 }
 
 fn read_clock(clock: ClockId) -> Duration {

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     File, Fs,
-    fs::{FileLock, is_out_of_descriptors},
+    fs::{FileLock, Stat, is_out_of_descriptors},
 };
 
 /// Supplies a resource that has run out.
@@ -76,6 +76,10 @@ impl Fs for Retrying<dyn Fs> {
         self.inner.exists(path)
     }
 
+    fn stat(&self, path: &Path) -> io::Result<Option<Stat>> {
+        self.inner.stat(path)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         self.retry(0, |fs| fs.list(dir))
     }
@@ -120,6 +124,10 @@ impl Fs for Retrying<dyn Fs> {
 impl File for Retrying<dyn File> {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
+    }
+
+    fn stat(&self) -> io::Result<Stat> {
+        self.inner.stat()
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {

@@ -203,7 +203,8 @@ impl Server {
             ..Process::new(access.clone())
         };
         let mut tasks = JoinSet::new();
-        tasks.spawn(process.clone().guard_files(Arc::clone(config)));
+        let check_keys = move |config: &Config| crate::check_master_keys(config, roles);
+        tasks.spawn(process.clone().guard_files(Arc::clone(config), check_keys));
 
         // Start the schedulers first, because the stores register with them.
         let schedulers = match (roles.scheduler, roles.store) {

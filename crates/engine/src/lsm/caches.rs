@@ -270,6 +270,16 @@ impl Descriptors {
         self.open.0.get(&(id, 0))
     }
 
+    /// Like [`get_if_open`](Descriptors::get_if_open), but does not count as a use.
+    pub(super) fn peek(&self, id: u64) -> Option<Arc<dyn File>> {
+        self.open.0.peek(&(id, 0))
+    }
+
+    /// Returns true if opening another SST is unlikely to close one, although shards fill unevenly.
+    pub(super) fn has_room(&self) -> bool {
+        self.open.0.weight() < self.open.0.capacity() / 4 * 3
+    }
+
     pub(super) fn close(&self, id: u64) {
         self.open.remove((id, 0));
     }

@@ -1,5 +1,7 @@
 //! Owns an engine's SST files: names them, and deletes them once nothing reads them.
 
+mod check;
+
 use std::{
     collections::BTreeSet,
     io,
@@ -40,6 +42,8 @@ pub(super) struct Files {
     numbers: Mutex<Numbers>,
     tables: Mutex<Vec<Arc<Table>>>,
     deleting: Mutex<()>,
+    /// The position in `tables` at which the next check starts, or `None` if it must cover them all.
+    check_from: Mutex<Option<usize>>,
     disk_bytes: AtomicU64,
     stale_key_bytes: AtomicU64,
 }
@@ -68,6 +72,7 @@ impl Files {
             numbers: Mutex::new(Numbers { next: 1, uncommitted: BTreeSet::new() }),
             tables: Mutex::default(),
             deleting: Mutex::default(),
+            check_from: Mutex::new(Some(0)),
             disk_bytes: AtomicU64::new(0),
             stale_key_bytes: AtomicU64::new(0),
         }

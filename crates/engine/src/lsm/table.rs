@@ -172,6 +172,12 @@ impl Table {
         }
     }
 
+    /// Returns the contents of the file, if all of them are in memory.
+    pub(super) fn pinned(&self) -> Option<&[u8]> {
+        let Reader::Current(sst) = &self.reader else { return None };
+        Some(sst.pinned()).filter(|pinned| pinned.len() as u64 == self.file_bytes())
+    }
+
     /// Returns the path of a legacy SST's summary file.
     pub(super) fn summary_path(&self) -> Option<&Path> {
         match &self.reader {
@@ -317,6 +323,17 @@ impl Table {
             sst.store_summary(&summary, self.file_bytes());
             // Count the index now, so that the next SST partitions its own if memory runs short.
             sst.reader()?;
+        } else if self.caches.descriptors.has_room() {
+            // An open SST can be saved if another program deletes it.
+            let opened = self.caches.descriptors.get(self.record.id, self.path());
+            opened.map_err(|error| match error.kind() {
+                // That has already happened. The caller repeats its work, as on a full disk.
+                io::ErrorKind::NotFound => {
+                    tracing::error!(path = %self.path().display(), "a new SST was deleted");
+                    Error::DiskFull { path: self.path().to_owned() }
+                }
+                _ => read_error(self.path(), error),
+            })?;
         }
         self.largest_entry.store(summary.largest_entry, Ordering::Relaxed);
         self.caches.summaries.insert(self.summary_key(), Arc::new(summary));

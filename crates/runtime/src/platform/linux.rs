@@ -10,17 +10,18 @@ use std::{
         unix::fs::{FileExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::LazyLock,
     time::Duration,
 };
 
 use rustix::{
     fs::{Advice, FallocateFlags, FsWord, fadvise, fallocate, fstatfs, statfs, statvfs},
     io::{Errno, ReadWriteFlags, preadv2},
-    process::{Resource, getrlimit},
+    process::{Resource, getpriority_process, getrlimit, setpriority_process},
     time::ClockId,
 };
 
+use super::Fallback;
 use crate::fs::Cached;
 
 const TMPFS: FsWord = 0x0102_1994;
@@ -30,6 +31,8 @@ const SYS_CACHESTAT: libc::c_long = 451;
 
 /// After this many consecutive hits, a thread saves the system call that precedes a cached read.
 const TRUSTED_HITS: u32 = 256;
+
+static CAN_CACHESTAT: LazyLock<bool> = LazyLock::new(|| survives_cachestat() && has_cachestat());
 
 thread_local! {
     static CONSECUTIVE_HITS: Cell<u32> = const { Cell::new(0) };
@@ -56,7 +59,69 @@ pub(crate) fn sync_dir(dir: &File) -> io::Result<()> {
 /// Starts writeback of a file's dirty pages, after waiting for any writeback already in progress.
 /// This shortens later fsyncs of this and other files on the disk. It does not provide durability,
 /// because it flushes neither the file's metadata nor the disk's write cache.
+///
+/// Does nothing if the call is unavailable, as in gVisor. Any other error is a failed write, which
+/// a later fsync would not report again.
 pub fn start_writeback(file: &File) -> io::Result<()> {
+    let result = sync_file_range(file);
+    if is_unavailable(&result) { Ok(()) } else { result }
+}
+
+/// Returns false if [`start_writeback`] does nothing in this process.
+pub fn can_start_writeback() -> bool {
+    // A directory has no pages to write.
+    File::open("/").is_ok_and(|root| !is_unavailable(&sync_file_range(&root)))
+}
+
+/// Tries each optional call, and returns those that are missing. `file` must be writable, and in the
+/// data directory. Its contents do not change, except that an empty file gets one byte.
+pub fn fallbacks(file: &File) -> Vec<Fallback> {
+    let lacks_nowait = read_nowait(file, &mut [0], 0) == Cached::Unknown && !is_on_tmpfs(file);
+    let priority = getpriority_process(None).and_then(|nice| setpriority_process(None, nice));
+    // SAFETY: the kernel rejects the null pointer without reading it.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, 0_usize, 0) };
+    let lacks_setattr = io::Error::last_os_error().raw_os_error() != Some(libc::EINVAL);
+
+    let new = Fallback::new;
+    let probes = [
+        (lacks_nowait, Fallback::NOWAIT),
+        (
+            !lacks_nowait && miss_starts_read(),
+            new("cachestat", "reads from the page cache move to another thread if memory is short"),
+        ),
+        (is_unavailable(&allocate(file, 1)), Fallback::ALLOCATE),
+        (read_direct(file, &mut [], 0).is_err(), Fallback::DIRECT),
+        (
+            is_unavailable(&sync_file_range(file)),
+            new("sync_file_range", "an SST reaches the disk all at once, which delays fsyncs"),
+        ),
+        (
+            fadvise(file, 0, None, Advice::Normal).is_err(),
+            new("fadvise", "a batch reads one block at a time, and readahead is not paced"),
+        ),
+        (fstatfs(file).is_err(), new("statfs", "a full disk is only noticed when a write fails")),
+        (priority.is_err(), new("setpriority", "background threads keep the normal priority")),
+        (lacks_setattr, new("sched_setattr", "background threads keep the normal time slice")),
+        (
+            rustix::thread::transparent_huge_pages_are_disabled().is_err(),
+            new("prctl", "huge pages can raise the memory use of a small node"),
+        ),
+        (
+            super::try_read_clock(libc::CLOCK_PROCESS_CPUTIME_ID).is_none(),
+            new("clock_gettime", "CPU time counts as zero"),
+        ),
+    ];
+    probes.into_iter().filter_map(|(is_missing, fallback)| is_missing.then_some(fallback)).collect()
+}
+
+/// Returns true if the kernel, the file system or a sandbox has rejected a call without running it.
+fn is_unavailable<T>(result: &io::Result<T>) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    let Err(error) = result else { return false };
+    matches!(error.kind(), Unsupported | PermissionDenied | InvalidInput)
+}
+
+fn sync_file_range(file: &File) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: the descriptor stays open while `file` is borrowed, and the call takes no pointers.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
@@ -73,7 +138,7 @@ pub(crate) fn evict_from(file: &File, offset: u64) {
 
 /// Reads from the page cache.
 pub(crate) fn read_cached(file: &File, bytes: &mut [u8], offset: u64) -> Cached {
-    // In recent kernels, `RWF_NOWAIT` submits the read of a missing page. That read would bypass
+    // From Linux 6.12, `RWF_NOWAIT` submits the read of a missing page. That read would bypass
     // the caller's limits, and submitting it blocks if the device's queue is full.
     let hits = CONSECUTIVE_HITS.take();
     if hits < TRUSTED_HITS && lacks_pages(file, offset, bytes.len() as u64) {
@@ -94,16 +159,26 @@ fn read_nowait(file: &File, bytes: &mut [u8], offset: u64) -> Cached {
     let len = bytes.len();
     match preadv2(file, &mut [IoSliceMut::new(bytes)], offset, ReadWriteFlags::NOWAIT) {
         Ok(read) if read == len => Cached::Hit,
-        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => Cached::Unknown,
+        Err(error) if is_unavailable::<()>(&Err(error.into())) => Cached::Unknown,
         // A short read is not the end of the file. Linux 5.9 and 5.10 can even return 0.
         Ok(_) | Err(_) => Cached::Miss,
     }
 }
 
+/// Returns true if `RWF_NOWAIT` submits the read of a missing page, and `cachestat` cannot avert it.
+pub(crate) fn miss_starts_read() -> bool {
+    static STARTS_READ: LazyLock<bool> = LazyLock::new(|| {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+        let version = numbers.next().zip(numbers.next());
+        version.is_none_or(|version| version >= (6, 12)) && !*CAN_CACHESTAT
+    });
+    *STARTS_READ
+}
+
 /// Returns true if the page cache is known to lack a part of a range. That needs Linux 6.5.
 fn lacks_pages(file: &File, offset: u64, len: u64) -> bool {
-    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
-    if !IS_AVAILABLE.get_or_init(|| survives_cachestat() && has_cachestat()) {
+    if !*CAN_CACHESTAT {
         return false;
     }
 
@@ -119,8 +194,8 @@ fn lacks_pages(file: &File, offset: u64, len: u64) -> bool {
     result == 0 && cached_pages < (offset + len).div_ceil(page_bytes) - offset / page_bytes
 }
 
-/// Returns false if a seccomp filter kills the caller of `cachestat`, as systemd's `@system-service`
-/// does. Only a child process can find that out safely.
+/// Returns false if a seccomp filter kills the caller of `cachestat`, as systemd's plain
+/// `@system-service` does. Only a child process can find that out safely.
 fn survives_cachestat() -> bool {
     // SAFETY: the child only makes system calls without pointers, and `status` outlives its call.
     unsafe {
@@ -295,6 +370,13 @@ mod tests {
             let (_, text) = files.iter().find(|(name, _)| path == Path::new(name))?;
             Some((*text).to_owned())
         })
+    }
+
+    #[test]
+    fn failed_write_is_not_mistaken_for_a_missing_call() {
+        let is_missing = |code| is_unavailable::<()>(&Err(io::Error::from_raw_os_error(code)));
+        assert!([libc::ENOSYS, libc::EPERM, libc::EOPNOTSUPP].into_iter().all(is_missing));
+        assert!(![libc::EIO, libc::ENOSPC, libc::EDQUOT].into_iter().any(is_missing));
     }
 
     #[test]

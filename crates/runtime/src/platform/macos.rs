@@ -17,6 +17,7 @@ use rustix::{
     time::ClockId,
 };
 
+use super::Fallback;
 use crate::fs::Cached;
 
 /// The directory that lists the file descriptors of this process.
@@ -51,6 +52,20 @@ pub(crate) fn sync_dir(dir: &File) -> io::Result<()> {
 /// durability, because it does not flush the disk's write cache.
 pub fn start_writeback(file: &File) -> io::Result<()> {
     Ok(retry_on_intr(|| fsync(file))?)
+}
+
+/// Returns true, because [`start_writeback`] needs no optional call.
+pub fn can_start_writeback() -> bool {
+    true
+}
+
+/// Returns the optional calls that macOS lacks.
+pub fn fallbacks(_file: &File) -> Vec<Fallback> {
+    vec![Fallback::NOWAIT, Fallback::DIRECT, Fallback::ALLOCATE]
+}
+
+pub(crate) fn miss_starts_read() -> bool {
+    false
 }
 
 /// Does nothing, because macOS has no `posix_fadvise`.

@@ -19,7 +19,7 @@ use types::{sync::Mutex, timestamp::utc};
 use super::RealClock;
 use crate::{
     Clock, File, Fs,
-    fs::{Cached, FileLock, is_media_error},
+    fs::{Cached, FileLock, Stat, is_media_error},
     platform,
 };
 
@@ -57,6 +57,14 @@ impl Fs for RealFs {
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         path.try_exists()
+    }
+
+    fn stat(&self, path: &Path) -> io::Result<Option<Stat>> {
+        use io::ErrorKind::{NotADirectory, NotFound};
+        match fs::metadata(path) {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            metadata => Ok(Some(to_stat(&metadata?))),
+        }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -158,6 +166,10 @@ impl File for RealFile {
         Ok(self.file.metadata()?.len())
     }
 
+    fn stat(&self) -> io::Result<Stat> {
+        Ok(to_stat(&self.file.metadata()?))
+    }
+
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(bytes, offset)
     }
@@ -174,6 +186,10 @@ impl File for RealFile {
             return Cached::Unknown;
         }
         self.read_exact_at(bytes, offset).map_or(Cached::Miss, |()| Cached::Hit)
+    }
+
+    fn miss_starts_read(&self) -> bool {
+        platform::miss_starts_read()
     }
 
     fn read_direct(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
@@ -235,6 +251,10 @@ pub fn disk_space(path: &Path) -> (u64, u64) {
 fn capacity_in_tests(capacity: u64, available: u64) -> u64 {
     const SMALL_DISK_BYTES: u64 = 2 << 30;
     capacity.min(available.saturating_mul(4).max(SMALL_DISK_BYTES))
+}
+
+fn to_stat(metadata: &fs::Metadata) -> Stat {
+    Stat { id: (metadata.dev(), metadata.ino()), len: metadata.len() }
 }
 
 fn open_or_create(path: &Path) -> io::Result<fs::File> {

@@ -17,7 +17,7 @@ use engine::{
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::snapshot::Snapshots;
 use rpc::process::{Process, blocking};
-use runtime::{Fs, real::RealFs, sim::SimFs};
+use runtime::{Fs, file_guard, platform::Fallback, real::RealFs, sim::SimFs};
 use storage::{StoreIdent, identity};
 use types::{
     Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
@@ -187,11 +187,11 @@ pub(crate) async fn agree_on_api_mode(
 ) -> Result<ClusterState, StartError> {
     let mut cluster = scheduler.cluster_state().await?;
     if !config.is_in_memory() {
-        let fs = process.fs.clone();
+        // The directory is not locked yet, so its files must not be guarded.
         let path = config::store_dir(&config.node.data_dir, nth);
         let found = blocking(move || {
             // An unreadable identity is reported later, when the directory is opened.
-            Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
+            Ok::<_, StartError>(data_dir::read_identity(&RealFs, &path).ok().flatten())
         });
         if let Some(found) = found.await?.filter(|found| found.cluster_id != cluster.cluster_id) {
             if let Owner::Store { id, .. } = found.owner {
@@ -227,10 +227,25 @@ pub(crate) async fn agree_on_api_mode(
     Ok(cluster)
 }
 
-/// Returns true for the engine's manifest and its checkpoints. A missing SST does not prevent a start.
-fn is_engine_manifest(path: &Path) -> bool {
-    let name = path.file_name().and_then(|name| name.to_str());
-    name.is_some_and(|name| name.starts_with("MANIFEST"))
+/// Selects the files that list SSTs: the manifest, its checkpoints and the stages. The engine checks
+/// the SSTs itself.
+fn engine_file_kind(path: &Path) -> Option<file_guard::Kind> {
+    let name = path.file_name()?.to_str()?;
+    let lists_ssts = name.starts_with("MANIFEST") || name.starts_with("STAGE-");
+    lists_ssts.then_some(file_guard::Kind::Metadata)
+}
+
+/// Logs the optional system calls that the store lacks. `tinykv doctor` usually runs outside the
+/// store's sandbox, and may find others.
+fn log_fallbacks(dir: &Path) {
+    match std::fs::File::options().read(true).write(true).open(dir.join("LOCK")) {
+        Ok(file) => {
+            for Fallback { call, effect, .. } in runtime::platform::fallbacks(&file) {
+                tracing::info!(call, effect, "optional system call is unavailable");
+            }
+        }
+        Err(error) => tracing::debug!(%error, "cannot probe the optional system calls"),
+    }
 }
 
 fn create_dir_error(path: &Path, error: std::io::Error) -> StartError {
@@ -282,7 +297,7 @@ async fn open_engine(
         disk.hold_released_space();
     }
     // The process's file system waits for a descriptor, but the engine can close an SST instead.
-    let mut engine_fs = disk.wrap(process.files.wrap(Arc::new(RealFs), is_engine_manifest));
+    let mut engine_fs = disk.wrap(process.files.wrap(Arc::new(RealFs), engine_file_kind));
     let delay = config.storage.test_read_delay;
     if !delay.is_zero() {
         tracing::warn!(?delay, "SST reads are artificially delayed by storage.test-read-delay");
@@ -304,12 +319,18 @@ async fn open_engine(
             tracing::warn!(%error, "failed to release reserved disk space");
         }
 
+        log_fallbacks(&path);
+
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
         let engine = engine::open_on(&engine_fs, kind, &engine_path, &options)?;
         Ok::<_, StartError>((locked, keys, engine))
     })
     .await?;
+
+    // The guard outlives the store, and must not keep its engine open.
+    let checked = Arc::downgrade(&engine);
+    process.files.add_check(move || checked.upgrade().map_or(Vec::new(), |it| it.check_files()));
 
     // Initialize a new directory.
     if locked.is_new() {

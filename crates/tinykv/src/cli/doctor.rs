@@ -2,8 +2,8 @@
 //! problem.
 //!
 //! Measurement (`probe_*`) is separate from evaluation (`check_*`), so that the thresholds can be
-//! tested with fixed inputs. The command modifies nothing, apart from briefly writing an unnamed
-//! temporary file to measure fsync latency.
+//! tested with fixed inputs. The command modifies nothing, apart from briefly writing unnamed
+//! temporary files to probe the disk.
 
 use std::{
     io::{self, Write as _},
@@ -19,6 +19,7 @@ use health::{
 };
 use runtime::{
     Clock, Fs as _,
+    platform::Fallback,
     real::{RealClock, RealFs, disk_space},
 };
 use serde::Serialize;
@@ -58,9 +59,9 @@ const DISK_WARN_BYTES: u64 = 1 << 30;
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "On this machine, doctor checks the open-file limit, free disk space, fsync latency, \
-         memory, TLS certificates and the configuration that `tinykv start` would use. For the \
-         cluster, it checks the latency to the scheduler and clock skew, and runs the health and \
-         garbage collection checks of `tinykv status`.\n\n\
+         memory, optional system calls, TLS certificates and the configuration that `tinykv start` \
+         would use. For the cluster, it checks the latency to the scheduler and clock skew, and runs \
+         the health and garbage collection checks of `tinykv status`.\n\n\
          Exits with code 0 if all checks pass, and 8 otherwise."
 )]
 pub(super) struct DoctorArgs {
@@ -251,7 +252,19 @@ fn probe_disk(data: &Path) -> Vec<Finding> {
             "fix the directory's permissions, or choose another directory with --data DIR",
         ),
     });
+
+    // The fsync check has already reported a directory that is not writable.
+    if let Ok(file) = tempfile::tempfile_in(dir) {
+        findings.extend(runtime::platform::fallbacks(&file).iter().map(describe_fallback));
+    }
     findings
+}
+
+/// A node works without an optional system call, so the check still passes.
+fn describe_fallback(Fallback { call, effect, .. }: &Fallback) -> Finding {
+    let remedy = format!("use a kernel, a file system and a sandbox that support {call}");
+    let found = format!("{call} is unavailable: {effect}");
+    Finding { good: true, ..Finding::failed("system", found, remedy) }
 }
 
 fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {

@@ -8,48 +8,20 @@ use testkit::command::{Running, command, output};
 
 use crate::processes::TINYKV;
 
-const START: &str = "start --roles scheduler,store --data data --scheduler-addr 127.0.0.1:0 \
+pub(crate) const START: &str = "start --roles scheduler,store --data data --scheduler-addr 127.0.0.1:0 \
     --addr 127.0.0.1:0 --status-addr 127.0.0.1:0 --config replication.max-replicas=1";
 
 /// Starts a service, and returns it with its endpoint.
-fn start(dir: &Path, flags: &str) -> (Running, String) {
+pub(crate) fn start(dir: &Path, flags: &str) -> (Running, String) {
     let args = Vec::from_iter(START.split(' ').chain(flags.split_whitespace()));
     let (node, ready) = Running::start(TINYKV, dir, &args);
     (node, ready["scheduler"].as_str().unwrap().to_owned())
 }
 
 /// Runs a command, and returns its exit code and its output.
-fn run(dir: &Path, line: &str) -> (i32, String) {
+pub(crate) fn run(dir: &Path, line: &str) -> (i32, String) {
     let (code, stdout, stderr) = output(TINYKV, dir, &Vec::from_iter(line.split(' ')));
     (code, stdout + &stderr)
-}
-
-#[tokio::test]
-async fn deleted_logs_and_manifests_are_restored_before_a_kill() {
-    let dir = &tempfile::tempdir().unwrap();
-    let (node, endpoint) = start(dir.path(), "");
-    assert_eq!(run(dir.path(), &format!("put a first -e {endpoint}")).0, 0);
-
-    let list = |name| fs::read_dir(dir.path().join("data").join(name)).unwrap();
-    let files = ["scheduler", "store-1", "store-1/raft"].into_iter().flat_map(list);
-    let mut files = Vec::from_iter(files.map(|entry| entry.unwrap().path()));
-    files.retain(|path| {
-        let name = path.file_name().unwrap().to_str().unwrap();
-        name == "FORMAT" || name.to_lowercase().contains("log")
-    });
-    files.push(dir.path().join("data/store-1/engine/MANIFEST"));
-    assert!(files.len() >= 5, "{files:?}");
-    for file in &files {
-        fs::remove_file(file).unwrap();
-    }
-
-    eventually("the files are back", async || files.iter().all(|it| it.exists()), |it| *it).await;
-    assert_eq!(run(dir.path(), &format!("put b second -e {endpoint}")).0, 0);
-    drop(node);
-
-    let (_node, endpoint) = start(dir.path(), "");
-    let (_, pairs) = run(dir.path(), &format!("scan -e {endpoint}"));
-    assert!(pairs.contains("first") && pairs.contains("second"), "{pairs}");
 }
 
 #[test]

@@ -33,7 +33,10 @@ impl Receiver {
     /// Tells the sender to start.
     pub(crate) async fn accept(&mut self) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
-        SockRef::from(self.stream.get_ref().get_ref().socket()).set_tcp_keepalive(&keepalive)?;
+        let socket = self.stream.get_ref().get_ref().socket();
+        if let Err(error) = SockRef::from(socket).set_tcp_keepalive(&keepalive) {
+            tracing::debug!(%error, "failed to enable TCP keepalive");
+        }
         self.write(&[&PREFACE[..], &[ACCEPTS_COMPACT]].concat()).await
     }
 }

@@ -50,6 +50,10 @@ impl Sst {
         }
     }
 
+    pub(in crate::lsm) fn pinned(&self) -> &[u8] {
+        &self.pinned
+    }
+
     /// Reads a block without the block caches.
     pub(super) fn read_block(&self, handle: Handle, class: Class) -> Result<Bytes> {
         let mut stored = vec![0; handle.len as usize];
@@ -81,7 +85,21 @@ impl Sst {
         } else {
             self.caches.descriptors.get_if_open(self.identity.id).ok_or(Error::NotInMemory)?
         };
-        Ok(if self.caches.nowait_reads { file.read_cached(bytes, offset) } else { Cached::Unknown })
+        if !self.caches.nowait_reads {
+            return Ok(Cached::Unknown);
+        }
+
+        // A read that a miss starts would bypass admission control and the pacer. Requests only
+        // risk that while they rarely miss. Background work spares the page cache when they do.
+        if file.miss_starts_read() {
+            let is_request = class.effective() == Class::Request;
+            match (is_request, self.caches.pacer.is_short_of_memory()) {
+                (true, false) => {}
+                (true, true) | (false, false) => return Ok(Cached::Unknown),
+                (false, true) => return Ok(Cached::Miss),
+            }
+        }
+        Ok(file.read_cached(bytes, offset))
     }
 
     /// Reads from disk after [`read_cached`](Sst::read_cached) has returned `cached`. `select` gets

@@ -35,6 +35,51 @@ fn bad_block_affects_only_its_keys_until_they_are_replaced() {
 }
 
 #[test]
+fn check_restores_open_ssts_and_reports_the_others() {
+    let mut fixture = Fixture::loaded(2_000).reopen();
+    let tables = Vec::from_iter(fixture.runs().slices().map(|it| it.table.path().to_owned()));
+    assert!(tables.len() > 16, "the check must need several calls");
+    let check = |lsm: &Lsm| Vec::from_iter(tables.iter().flat_map(|_| lsm.check_files()));
+
+    // The first pass opens the SSTs.
+    assert!(check(&fixture.lsm).is_empty());
+    for path in &tables[tables.len() - 2..] {
+        fs::remove_file(path).unwrap();
+    }
+    assert!(matches!(check(&fixture.lsm)[..], [(_, Ok(())), (_, Ok(()))]));
+
+    // Compactions delete SSTs without an alarm.
+    for _ in 0..20 {
+        fixture.put_random(2_000);
+        fixture.settle(Load::Quiet);
+        assert!(fixture.lsm.check_files().is_empty());
+    }
+
+    let fixture = fixture.reopen();
+    let lost = fixture.runs().slices().next().unwrap().clone();
+    fs::remove_file(lost.table.path()).unwrap();
+    check(&fixture.lsm);
+    assert!(matches!(fixture.lsm.check_files()[..], [(_, Err(_))]));
+    assert!(lost.table.is_damaged());
+}
+
+#[test]
+fn sst_that_is_deleted_while_it_is_written_is_not_committed() {
+    let fixture = Fixture::new(&options());
+    let dir = fixture.lsm.core.files.table_dir(CF);
+    let mut pairs = (0..10).map(|number| {
+        for path in files(dir) {
+            fs::remove_file(path).unwrap();
+        }
+        (key(number), key(number))
+    });
+
+    assert!(matches!(fixture.lsm.load(CF, &mut pairs), Err(Error::DiskFull { .. })));
+    assert_eq!(fixture.runs().slices().count(), 0);
+    fixture.lsm.check_poison().unwrap();
+}
+
+#[test]
 fn cached_block_hides_damage_from_neither_a_scan_nor_a_deletion() {
     let mut machine = Machine::with_options(options());
     machine.put_and_sync([1]);

@@ -25,6 +25,8 @@ struct CountingFs {
 struct Counts {
     reads: AtomicU64,
     written_bytes: AtomicU64,
+    /// The reads that a miss of the page cache has started.
+    unpaced_reads: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -84,6 +86,15 @@ impl File for CountingFile {
         self.0.read_exact_at(bytes, offset)
     }
 
+    fn read_cached(&self, _: &mut [u8], _: u64) -> runtime::fs::Cached {
+        self.1.unpaced_reads.fetch_add(1, Ordering::Relaxed);
+        runtime::fs::Cached::Unknown
+    }
+
+    fn miss_starts_read(&self) -> bool {
+        true
+    }
+
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.1.written_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.0.write_all_at(bytes, offset)
@@ -113,6 +124,22 @@ fn flush_versions(engine: &dyn Engine, numbers: impl IntoIterator<Item = u64>, v
     }
     engine.write(batch).unwrap();
     engine.sync().unwrap();
+}
+
+#[test]
+fn background_reads_skip_a_probe_that_starts_disk_io() {
+    let fs = Arc::new(CountingFs::default());
+    let manual = open(&fs, 1 << 20);
+    let engine = manual.engine();
+    flush_versions(&*engine, 0..100, 1);
+    let scan = || {
+        let mut iter = engine.snapshot().unwrap().iter(ColumnFamily::Write, &KeyRange::all());
+        assert!(iter.as_mut().unwrap().seek_to_first().unwrap());
+        fs.counts.unpaced_reads.swap(0, Ordering::Relaxed)
+    };
+
+    assert_eq!(runtime::blocking::in_background(scan), 0);
+    assert!(scan() > 0, "requests should probe while memory suffices");
 }
 
 #[test]
