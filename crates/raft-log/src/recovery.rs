@@ -44,10 +44,12 @@ pub(crate) fn open(
     recovery.make_durable(options)?;
     recovery.remove_obsolete()?;
 
-    // A new key makes all segments stale, and the spares hold the contents of earlier segments.
+    // The spares hold the contents of earlier segments. A new key makes those stale. A log that has
+    // lost its segments reuses their group numbers, and would mistake the old groups for its own.
     let last_segment = files.segments.last().copied().unwrap_or(0);
     let last_stale = recorded_stale.unwrap_or(last_segment);
-    let spares_max = if recorded_stale.is_some() { options.spares_max } else { 0 };
+    let keeps_spares = recorded_stale.is_some() && !files.segments.is_empty();
+    let spares_max = if keeps_spares { options.spares_max } else { 0 };
     let spares = keep_spares(&*fs, dir, &files, &Options { spares_max, ..options.clone() })?;
     if recorded_stale.is_none() {
         encrypt::start_using_key(&*fs, dir, &options.keyring, last_stale)?;

@@ -96,6 +96,28 @@ fn recycling_reuses_segments_without_preallocating() {
 }
 
 #[test]
+fn log_without_segments_reuses_no_spare() {
+    let fs = SimFs::new();
+    let (log, mut writer) = open(&fs, &options()).unwrap();
+    fill(&log, &mut writer, 3);
+    compact(&log);
+    maintain(&mut writer);
+    assert!(log.statistics().spares > 0);
+    drop((log, writer));
+
+    let files = fs.list(dir()).unwrap();
+    for segment in files.iter().filter(|path| path.extension() == Some("log".as_ref())) {
+        fs.remove(segment).unwrap();
+    }
+    let (log, mut writer) = open(&fs, &options()).unwrap();
+    append(&log, &mut writer, 2, 10);
+    drop((log, writer));
+
+    let (log, _writer) = open(&fs, &options()).unwrap();
+    assert_eq!((last_index(&log, 1), last_index(&log, 2)), (0, 1));
+}
+
+#[test]
 fn idle_log_deletes_spares_until_it_is_busy_again() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &options()).unwrap();
