@@ -435,7 +435,14 @@ impl<M: StateMachine> Applier<M> {
             }
             Task::Sweep { ranges } => self.start_sweep(ranges),
             Task::ShortenPromise { ticks } => state::put_promise_ticks(&mut self.batch, ticks),
-            Task::BoundForgottenIds(id) => state::put_forgotten_id_max(&mut self.batch, id),
+            Task::BoundForgottenIds(id) => {
+                // After a crash, the next bound would be higher, and would reset further peers.
+                state::put_forgotten_id_max(&mut self.batch, id);
+                self.flush()?;
+                if self.engine.has_space_to_flush() {
+                    self.engine.sync()?;
+                }
+            }
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ use self::{
     write::{apply_queue, atomic_writes, backlog, full_followers, large_writes},
 };
 use crate::{
-    admin::{compact_log, force_leader::PendingForceLeader},
+    admin::{compact_log, force_leader::PendingForceLeader, split::Parent},
     apply::{Applied, Effect},
     error::Result,
     merge_state::{MergePoint, MergeState},
@@ -573,6 +573,7 @@ impl<A> Store<A> {
         let has_merged = effects.iter().any(|effect| matches!(effect, Effect::Merged { .. }));
         let resolved_ts = if has_merged { TimeStamp::ZERO } else { peer.resolved.ts() };
         let epoch = peer.region.epoch;
+        let index = applied.state.index;
 
         // Update the peer's region, and then respond to its proposals.
         peer.size.grow(applied.written);
@@ -603,7 +604,8 @@ impl<A> Store<A> {
         // The parent has given up the children's ranges, so the children can now be created.
         for effect in &effects {
             if let Effect::Split { regions } = effect {
-                self.post_apply_split(regions, is_leader, resolved_ts)?;
+                let is_repaired = self.follows_repair(region_id, index);
+                self.post_apply_split(regions, Parent { is_leader, is_repaired, resolved_ts })?;
             }
         }
         if matches!(effects.last(), Some(Effect::Halted)) {
@@ -669,7 +671,7 @@ impl<A> Store<A> {
             match effect {
                 Effect::Split { regions } => {
                     sometimes!("store: peer is destroyed before its last split is reported");
-                    self.post_apply_split(regions, false, TimeStamp::ZERO)?;
+                    self.post_apply_split(regions, Parent::default())?;
                 }
                 Effect::Recovered { region } => {
                     self.after_sync

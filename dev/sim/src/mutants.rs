@@ -30,6 +30,7 @@ const RECORDED_SEEDS: &[(&str, u64)] = &[
     ("operators_ignore_the_epoch", 4),
     ("placement_rules_are_ignored", 11),
     ("request_exceeds_persisted_bound", 6),
+    ("reset_replica_votes", 4),
     ("restart_skips_to_store_bound", 2),
     ("serializable_trusts_late_locks", 94),
     ("targets_ignore_constraints", 8),

@@ -137,6 +137,17 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
+/// The state of the parent's peer when it has applied a split. The default is a stopped peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Parent {
+    /// The children of a leader campaign, and its store reports the split to the scheduler.
+    pub(crate) is_leader: bool,
+    /// Whether the split is newer than any log that the store has lost.
+    pub(crate) is_repaired: bool,
+    /// The resolved timestamp, which the children inherit.
+    pub(crate) resolved_ts: TimeStamp,
+}
+
 impl<A> Store<A> {
     /// Returns the first child region ID that is already in use on this store.
     pub(crate) fn find_used_id(&self, children: &[SplitChild]) -> Option<RegionId> {
@@ -152,21 +163,18 @@ impl<A> Store<A> {
         children.iter().map(|child| child.region_id).find(is_used)
     }
 
-    /// Creates the children of an applied split. The first element of `regions` is the parent. The
-    /// children inherit the parent's resolved timestamp. If the parent's peer is the leader, the
-    /// children campaign and the store reports the split to the scheduler.
+    /// Creates the children of an applied split. The first element of `regions` is the parent.
     pub(crate) fn post_apply_split(
         &mut self,
         regions: &[Arc<Region>],
-        is_leader: bool,
-        resolved_ts: TimeStamp,
+        parent: Parent,
     ) -> Result<()> {
         for child in &regions[1..] {
             self.regions.reserve_unsynced(child.range.clone());
             self.after_sync.push(AfterSync::ReleaseRange(child.range.clone()));
-            self.create_child(regions[0].id, child, is_leader, resolved_ts)?;
+            self.create_child(regions[0].id, child, parent)?;
         }
-        if is_leader {
+        if parent.is_leader {
             let regions = regions.iter().map(|region| Region::clone(region)).collect();
             self.cx.out.push(Output::ReportSplit { regions });
         }
@@ -176,10 +184,9 @@ impl<A> Store<A> {
     /// Creates this store's peer of a region that a split produced.
     fn create_child(
         &mut self,
-        parent: RegionId,
+        parent_id: RegionId,
         region: &Arc<Region>,
-        should_campaign: bool,
-        resolved_ts: TimeStamp,
+        parent: Parent,
     ) -> Result<()> {
         let store = self.cx.config.store_id;
         let Some(local_peer) = region.peer_on(store).copied() else { return Ok(()) };
@@ -205,16 +212,24 @@ impl<A> Store<A> {
             sometimes!("store: split is replayed after a crash");
         }
         if !has_log || mutant!("split_resets_log") {
-            self.reset_if_forgotten(region.id, local_peer.id)?;
+            if parent.is_repaired {
+                self.unmark_new_peer(region.id)?;
+            } else {
+                self.reset_if_forgotten(region.id, local_peer.id)?;
+            }
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
 
         let peer = self.create_peer(local_peer.id, region.clone(), ApplyState::FIRST)?;
-        peer.resolved = Progress::inherit(resolved_ts);
-        if should_campaign || region.has_quorum(|member| member.id == local_peer.id) {
+        peer.resolved = Progress::inherit(parent.resolved_ts);
+        if parent.is_leader || region.has_quorum(|member| member.id == local_peer.id) {
             peer.node.campaign();
         }
-        self.record_event(region, local_peer.id, RegionEventKind::CreatedBySplit { parent });
+        self.record_event(
+            region,
+            local_peer.id,
+            RegionEventKind::CreatedBySplit { parent: parent_id },
+        );
 
         // Deliver the vote requests of peers on stores that applied the split earlier.
         for message in self.take_early_votes(region.id) {

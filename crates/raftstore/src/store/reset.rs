@@ -6,6 +6,9 @@
 //! The engine may lack some of those peers, for example the children of an unflushed split. The
 //! store therefore records a bound on their IDs, and resets every peer within the bound that has no
 //! hard state. The scheduler allocates ascending IDs, so any new ID is such a bound.
+//!
+//! A split that follows the parent's repair is newer than the loss. Its children are not reset,
+//! whatever their IDs are.
 
 use engine::{Engine, WriteBatch};
 use raft::HardState;
@@ -145,16 +148,39 @@ impl<A> Store<A> {
         Ok(())
     }
 
+    /// Returns whether the entries that a peer has applied up to `index` are newer than any lost
+    /// log. The snapshot that repairs a peer may overtake the results of its earlier entries.
+    pub(super) fn follows_repair(&self, region_id: RegionId, index: u64) -> bool {
+        let peer = self.cx.peers.get(&region_id);
+        peer.is_some_and(|peer| !peer.node.is_reset() && index + 1 >= peer.node.first_index())
+    }
+
+    /// Removes the mark of a peer that a message has created, and that has never voted.
+    pub(crate) fn unmark_new_peer(&mut self, region_id: RegionId) -> Result<()> {
+        let state = hard_state(&self.cx.log, region_id)?;
+        if let Some(state) = state.filter(|state| state.vote == HardState::VOTE_LOST) {
+            let mut batch = LogBatch::new();
+            batch.put_state(region_id.0, HardState { vote: 0, ..state }.encode());
+            self.cx.log.append(batch)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the store has lost its log, and still resets every new peer.
+    pub fn lacks_id_bound(&self) -> bool {
+        self.forgotten_id_max == UNBOUNDED
+    }
+
     /// Requests a bound on the forgotten peer IDs. Without one, every future peer would be reset.
     pub(super) fn tick_forgotten_ids(&mut self) {
-        let period = u64::from(self.cx.config.stale_ticks.max(1));
-        if self.forgotten_id_max == UNBOUNDED && (self.cx.ticks - 1).is_multiple_of(period) {
+        let period = u64::from(self.cx.config.core.election_ticks);
+        if self.lacks_id_bound() && (self.cx.ticks - 1).is_multiple_of(period) {
             self.cx.out.push(Output::AllocateId);
         }
     }
 
     pub(super) fn on_id_allocated(&mut self, id: u64) {
-        if self.forgotten_id_max == UNBOUNDED {
+        if self.lacks_id_bound() {
             self.forgotten_id_max = PeerId(id);
             self.cx.out.push(Output::Apply(Task::BoundForgottenIds(PeerId(id))));
         }

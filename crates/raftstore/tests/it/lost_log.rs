@@ -49,6 +49,9 @@ fn assert_no_leader_is_elected(cluster: &mut Cluster) {
 }
 
 fn await_repair(cluster: &mut Cluster) {
+    cluster.run_until(400, "the replicas are repaired", |cluster| {
+        !cluster.nodes[&RESET].store.has_reset_peers()
+    });
     converge(cluster);
     assert!(!cluster.nodes[&RESET].store.has_reset_peers());
 }
@@ -156,6 +159,22 @@ fn peer_that_the_engine_has_lost_is_reset_too() {
 
     cluster.start(INTACT);
     await_repair(&mut cluster);
+}
+
+#[test]
+fn split_after_the_repair_resets_no_child() {
+    for_each_seed(|seed| {
+        // No ID is allocated, so only the parent shows that the child is new.
+        let mut cluster = flushed_cluster(seed);
+        lose_log(&mut cluster);
+        await_repair(&mut cluster);
+
+        cluster.crash(INTACT);
+        must_change_region(&mut cluster, "x", |cluster, region| RequestKind::Split {
+            children: vec![cluster.split_child(region, "x")],
+        });
+        must_put(&mut cluster, "x", "v");
+    });
 }
 
 #[test]

@@ -277,8 +277,7 @@ pub(super) fn recover_lost_logs(section: &Section, site: &mut Site) {
         site.ok(&format!("{reset} --yes"));
         site.start_store(store);
     };
-    let status = section.command("tinykv status");
-    let status = |site: &Site| site.run_at("shell", status);
+    let status = |site: &Site| site.run_at("shell", "tinykv status");
 
     // The other two replicas repair a reset one, so unsafe recovery has nothing to do.
     site.stop("store-1");

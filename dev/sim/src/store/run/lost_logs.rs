@@ -146,7 +146,7 @@ impl Cluster {
                 region.peer_on(store).is_some()
                     && process.store.regions().all(|local| local.id != region.id)
             });
-            lacks_replica || process.store.has_reset_peers()
+            lacks_replica || process.store.has_reset_peers() || process.store.lacks_id_bound()
         });
     }
 }

@@ -508,6 +508,7 @@ impl Cluster {
             || self.world.harness.is_rolled_back
             || self.world.corrupt_machines().next().is_some()
             || !self.placement.reset_stores.is_empty()
+            || self.world.stores().any(|(_, _, process)| process.store.has_reset_peers())
         {
             return false;
         }
