@@ -9,7 +9,7 @@ use std::{net::IpAddr, time::Duration};
 
 use axum::{body::Body, extract::Request};
 use futures_util::StreamExt as _;
-use http::{StatusCode, header};
+use http::StatusCode;
 use hyper::body::Body as _;
 use rpc::{
     admission::memory_quota::{self, Connection, MemoryQuota},
@@ -115,50 +115,24 @@ impl Ticket {
     ) -> Result<Bytes> {
         // The body is held twice: as received, and decoded or in a request to a store.
         let announced = usize::try_from(request.body().size_hint().lower()).ok();
-        let mut body = match announced.filter(|length| *length <= limit) {
-            Some(length) => self
-                .memory
-                .wait_for(2 * length, max_wait)
-                .await
-                .map(|()| Vec::with_capacity(length)),
-            None => Err(too_large()),
-        };
+        let length = announced.filter(|length| *length <= limit).ok_or_else(too_large)?;
+        self.memory.wait_for(2 * length, max_wait).await?;
 
-        // A client that waits for `100 Continue` has not sent its body yet.
-        if body.is_err() && request.headers().contains_key(header::EXPECT) {
-            return body.map(Bytes::from);
-        }
-
+        let mut body = Vec::with_capacity(length);
         let mut chunks = request.into_body().into_data_stream();
-        // A rejected body is read and discarded, up to a limit. Otherwise a client that is still
-        // sending would see a connection reset instead of the response.
-        let mut received = 0;
-        while received <= 2 * limits::HTTP_BODY_BYTES_MAX {
-            let Ok(next) = timeout(limits::HTTP_BODY_STALL_MAX, chunks.next()).await else {
-                return body.and(Err(stalled()));
-            };
-            let chunk = match next {
-                Some(Ok(chunk)) => chunk,
-                Some(Err(error)) => {
-                    return body.and(Err(error::invalid(format!("cannot read the body: {error}"))));
-                }
-                None => break,
-            };
-
-            received += chunk.len();
-            body = body.and_then(|mut body| {
-                if received > limit {
-                    return Err(too_large());
-                }
-                self.memory.grow((2 * received).saturating_sub(self.memory.bytes))?;
-                body.extend_from_slice(&chunk);
-                Ok(body)
-            });
-            if body.is_err() {
-                self.memory.clear();
+        while let Some(chunk) =
+            timeout(limits::HTTP_BODY_STALL_MAX, chunks.next()).await.map_err(|_| stalled())?
+        {
+            let chunk =
+                chunk.map_err(|error| error::invalid(format!("cannot read the body: {error}")))?;
+            let received = body.len() + chunk.len();
+            if received > limit {
+                return Err(too_large());
             }
+            self.memory.grow((2 * received).saturating_sub(self.memory.bytes))?;
+            body.extend_from_slice(&chunk);
         }
-        body.map(Bytes::from)
+        Ok(body.into())
     }
 }
 

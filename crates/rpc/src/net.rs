@@ -8,6 +8,7 @@ mod handlers;
 pub mod links;
 pub mod listen;
 pub mod mux;
+mod request_body;
 pub mod sse;
 pub mod unsupported;
 pub mod web_guard;

@@ -21,7 +21,6 @@ use futures_util::{
     future::{BoxFuture, Either},
 };
 use http::Request;
-use hyper::body::Incoming;
 use serde::Deserialize;
 use tokio::sync::{Mutex, watch};
 
@@ -30,7 +29,7 @@ use crate::{
     net::{
         gate::{Gated, StartupGate},
         listen::Phase,
-        mux::{HttpMux, ResponseFuture, serve_http},
+        mux::{HttpMux, RequestBody, ResponseFuture, serve_http},
         sse,
     },
     process::Process,
@@ -114,7 +113,7 @@ pub fn starting(reason: impl Fn() -> String + Clone + Send + Sync + 'static) -> 
 impl Gated for HttpMux {
     type Early = ();
 
-    fn on_request(gate: &StartupGate<HttpMux>, request: Request<Incoming>) -> ResponseFuture {
+    fn on_request(gate: &StartupGate<HttpMux>, request: Request<RequestBody>) -> ResponseFuture {
         if gate.services().is_none() && PATHS.contains(&request.uri().path()) {
             let reason = || "opening the store and registering it with the scheduler".to_owned();
             return Either::Left(serve_http(starting(reason), request));

@@ -36,7 +36,7 @@ use super::links::Links;
 use super::{
     connections::{ClientConnection, Slot},
     listen::Phase,
-    mux::{Mux, ResponseFuture, is_grpc},
+    mux::{Mux, RequestBody, ResponseFuture, is_grpc},
     windows::Windows,
 };
 use crate::{
@@ -337,8 +337,30 @@ pub(crate) struct AuthorizingService {
 }
 
 impl AuthorizingService {
+    fn authorize_and_serve(&self, mut request: Request<RequestBody>) -> ResponseFuture {
+        let rejection = match &self.kind {
+            ConnectionKind::Plaintext => None,
+            ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {
+                Ok(()) => None,
+                Err(status) if is_grpc(&request) => Some(status.into_http()),
+                Err(status) => Some(text_response(StatusCode::FORBIDDEN, status.message())),
+            },
+            ConnectionKind::RejectedPlaintext if is_probe(&request) => {
+                // Headers can select a gRPC service, or have the request forwarded.
+                request.headers_mut().clear();
+                return Either::Left(self.mux.serve(request).map_ok(verdict_only).boxed());
+            }
+            ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
+        };
+
+        match rejection {
+            None => self.serve(request),
+            Some(rejection) => Either::Right(ready(Ok(rejection))),
+        }
+    }
+
     /// Serves an authorized request, and records it for the connection limit.
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
         if request.version() == Version::HTTP_2 {
             if methods::is_peer_rpc(request.uri().path()) {
                 self.slot.mark_as_peer();
@@ -367,30 +389,14 @@ impl Service<Request<Incoming>> for AuthorizingService {
     type Future = ResponseFuture;
 
     fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
-        if !is_grpc(&request) {
-            request.extensions_mut().insert(RemoteAddr(self.from));
-            request.extensions_mut().insert(ClientConnection(Arc::clone(&self.slot)));
+        // A gRPC client expects an early response, and may never end its stream.
+        if is_grpc(&request) {
+            return self.authorize_and_serve(request.map(RequestBody::from));
         }
 
-        let rejection = match &self.kind {
-            ConnectionKind::Plaintext => None,
-            ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {
-                Ok(()) => None,
-                Err(status) if is_grpc(&request) => Some(status.into_http()),
-                Err(status) => Some(text_response(StatusCode::FORBIDDEN, status.message())),
-            },
-            ConnectionKind::RejectedPlaintext if is_probe(&request) => {
-                // Headers can select a gRPC service, or have the request forwarded.
-                request.headers_mut().clear();
-                return Either::Left(self.mux.serve(request).map_ok(verdict_only).boxed());
-            }
-            ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
-        };
-
-        match rejection {
-            None => self.serve(request),
-            Some(rejection) => Either::Right(ready(Ok(rejection))),
-        }
+        request.extensions_mut().insert(RemoteAddr(self.from));
+        request.extensions_mut().insert(ClientConnection(Arc::clone(&self.slot)));
+        RequestBody::serve_http(request, |request| self.authorize_and_serve(request))
     }
 }
 

@@ -4,10 +4,9 @@
 use std::{fmt::Debug, sync::Arc};
 
 use http::Request;
-use hyper::body::Incoming;
 use tokio::sync::SetOnce;
 
-use super::mux::{Mux, ResponseFuture};
+use super::mux::{Mux, RequestBody, ResponseFuture};
 
 /// The services behind a [`StartupGate`].
 pub trait Gated: Debug + Send + Sync + Sized + 'static {
@@ -15,7 +14,7 @@ pub trait Gated: Debug + Send + Sync + Sized + 'static {
     type Early: Debug + Send + Sync;
 
     /// Routes a request that arrives at `gate`, which may be open or closed.
-    fn on_request(gate: &StartupGate<Self>, request: Request<Incoming>) -> ResponseFuture;
+    fn on_request(gate: &StartupGate<Self>, request: Request<RequestBody>) -> ResponseFuture;
 }
 
 /// Serves a port whose services `S` become available later. Clones share the same gate.
@@ -67,7 +66,7 @@ impl<S: Gated> Clone for StartupGate<S> {
 }
 
 impl<S: Gated> Mux for StartupGate<S> {
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
         S::on_request(self, request)
     }
 }

@@ -5,11 +5,11 @@ use std::{convert::Infallible, future::Ready};
 
 use futures_util::future::{BoxFuture, Either, FutureExt};
 use http::{HeaderValue, Request, Response, Uri, header};
-use hyper::body::Incoming;
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{Service, ServiceExt};
 
 use super::acceptor::set_sender_header;
+pub use super::request_body::RequestBody;
 
 /// The response future of a mux.
 pub type ResponseFuture = Either<
@@ -21,7 +21,7 @@ pub type ResponseFuture = Either<
 /// HTTP server is compiled once.
 pub trait Mux: Send + Sync + 'static {
     /// Starts serving `request`.
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture;
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture;
 }
 
 /// A mux that only serves HTTP, for a store's status port.
@@ -29,7 +29,7 @@ pub trait Mux: Send + Sync + 'static {
 pub struct HttpMux(pub axum::Router);
 
 impl Mux for HttpMux {
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
         Either::Left(serve_http(self.0.clone(), request))
     }
 }
@@ -37,7 +37,7 @@ impl Mux for HttpMux {
 /// Serves an HTTP request with `router`.
 pub fn serve_http(
     mut router: axum::Router,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
     async move { router.call(request).await.map(|response| response.map(Body::new)) }.boxed()
 }
@@ -86,7 +86,7 @@ pub fn rename_service<B>(request: &mut Request<B>, service: &str) {
 /// Returns the root cause if the target node cannot be reached.
 pub async fn forward(
     mut channel: Channel,
-    mut request: Request<Incoming>,
+    mut request: Request<RequestBody>,
 ) -> Result<Response<Body>, String> {
     set_sender_header(&mut request);
     let result = match channel.ready().await {

@@ -10,8 +10,7 @@ use axum::{Json, response::IntoResponse};
 use client::admin::NOT_APPLIED_HEADER;
 use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
-use rpc::net::mux::forward;
+use rpc::net::mux::{RequestBody, forward};
 use tonic::{Status, body::Body};
 use types::parse::address;
 
@@ -56,8 +55,8 @@ impl Forwarder {
     )]
     pub(crate) fn forward_grpc(
         &self,
-        mut request: Request<Incoming>,
-    ) -> Result<ResponseFuture, Request<Incoming>> {
+        mut request: Request<RequestBody>,
+    ) -> Result<ResponseFuture, Request<RequestBody>> {
         let Some(host) = request.headers().get(FORWARDED_HOST) else { return Err(request) };
         // Accept both `http://` and `https://`. Clients that connect over TLS are given `https://`
         // member URLs (see `service/urls.rs`).
@@ -96,8 +95,8 @@ impl Forwarder {
     )]
     pub(crate) fn forward_http(
         &self,
-        mut request: Request<Incoming>,
-    ) -> Result<ResponseFuture, Request<Incoming>> {
+        mut request: Request<RequestBody>,
+    ) -> Result<ResponseFuture, Request<RequestBody>> {
         let path = request.uri().path().strip_prefix("/pd/api/");
         let is_local_path = |path: &str| LOCAL_PATHS.contains(&path.trim_end_matches('/'));
         let is_local = path.is_none_or(|path| path.strip_prefix("v1/").is_some_and(is_local_path))
@@ -137,7 +136,7 @@ impl Forwarder {
     async fn send_to_leader(
         &self,
         leader: &Member,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Result<HttpResponse, String> {
         let response = forward(self.pd.channel(&leader.client_address)?, request).await;
         // Clients match on the phrase "not leader" and then look up the leader again.

@@ -4,7 +4,6 @@ use std::{future::ready, sync::Arc};
 
 use futures_util::future::Either;
 use http::Request;
-use hyper::body::Incoming;
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
@@ -25,7 +24,8 @@ use rpc::{
     net::{
         gate::{Gated, StartupGate},
         mux::{
-            ResponseFuture, is_grpc, rename_service, serve_http, service_of, unimplemented_service,
+            RequestBody, ResponseFuture, is_grpc, rename_service, serve_http, service_of,
+            unimplemented_service,
         },
         web_guard::Guard,
     },
@@ -83,7 +83,7 @@ impl SchedulerMux {
         "etcdserverpb.Maintenance",
     ];
 
-    fn route(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn route(&self, request: Request<RequestBody>) -> ResponseFuture {
         // A web page can also reach the gRPC services, which ignore the content type.
         if let Some(rejection) = self.guard.check_browser(&request) {
             return Either::Right(ready(Ok(rejection.map(Body::new))));
@@ -100,7 +100,7 @@ impl SchedulerMux {
         }
     }
 
-    fn serve_locally(&self, mut request: Request<Incoming>) -> ResponseFuture {
+    fn serve_locally(&self, mut request: Request<RequestBody>) -> ResponseFuture {
         match service_of(&request) {
             "pdpb.PD" => Either::Left(self.pd.clone().call(request)),
             // The TinyKV course's scheduler service uses PD's messages under a different service
@@ -142,7 +142,7 @@ pub(crate) type SchedulerGate = StartupGate<SchedulerMux>;
 impl Gated for SchedulerMux {
     type Early = MembersServer<JoiningService>;
 
-    fn on_request(gate: &SchedulerGate, request: Request<Incoming>) -> ResponseFuture {
+    fn on_request(gate: &SchedulerGate, request: Request<RequestBody>) -> ResponseFuture {
         if let Some(services) = gate.services() {
             return services.route(request);
         }

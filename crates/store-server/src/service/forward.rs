@@ -11,8 +11,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use http::{HeaderName, Request, Response};
-use hyper::body::Incoming;
-use rpc::net::mux::forward;
+use rpc::net::mux::{RequestBody, forward};
 use tonic::{Status, body::Body, transport::Channel};
 use types::{limits, sync::Mutex};
 
@@ -52,7 +51,7 @@ impl Forwarding {
     pub(crate) async fn call(
         &self,
         target: String,
-        mut request: Request<Incoming>,
+        mut request: Request<RequestBody>,
     ) -> Response<Body> {
         let channel = match self.channel(&target).await {
             Ok(channel) => channel,
@@ -60,6 +59,8 @@ impl Forwarding {
         };
         request.headers_mut().remove(FORWARDED_HOST);
         forward(channel, request).await.unwrap_or_else(|reason| {
+            // The store may have left the cluster, so the next call checks the address again.
+            self.0.channels.lock().remove(&target);
             Status::unavailable(format!(
                 "cannot forward request to the store at {target}: {reason}"
             ))

@@ -4,7 +4,6 @@ use std::future::ready;
 
 use futures_util::future::{Either, FutureExt};
 use http::Request;
-use hyper::body::Incoming;
 use proto::{
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
@@ -22,7 +21,7 @@ use rpc::{
     monitoring::health::HealthService,
     net::{
         gate::{Gated, StartupGate},
-        mux::{ResponseFuture, service_of, unimplemented_service},
+        mux::{RequestBody, ResponseFuture, service_of, unimplemented_service},
         unsupported,
     },
 };
@@ -60,7 +59,7 @@ impl StoreMux {
     /// The service names that the gRPC health check accepts.
     pub(crate) const SERVICES: &[&str] = &["tikvpb.Tikv", "tinykvpb.TinyKv"];
 
-    fn route(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn route(&self, request: Request<RequestBody>) -> ResponseFuture {
         match service_of(&request) {
             "tikvpb.Tikv" => match self.forwarding.target(&request) {
                 None => Either::Left(self.tikv.clone().call(request)),
@@ -91,7 +90,7 @@ impl StoreMux {
 }
 
 /// Rejects the calls behind TiDB Lightning's unsupported options, and names those options.
-fn reject_lightning(request: &Request<Incoming>) -> Option<Status> {
+fn reject_lightning(request: &Request<RequestBody>) -> Option<Status> {
     let is_compressed = request.headers().get("grpc-encoding").is_some_and(|it| it != "identity");
     let (feature, alternative) = match request.uri().path() {
         "/import_sstpb.ImportSST/Write" if is_compressed => {
@@ -120,7 +119,7 @@ pub(crate) type StoreGate = StartupGate<StoreMux>;
 impl Gated for StoreMux {
     type Early = PresenceServer<PresenceService>;
 
-    fn on_request(gate: &StoreGate, request: Request<Incoming>) -> ResponseFuture {
+    fn on_request(gate: &StoreGate, request: Request<RequestBody>) -> ResponseFuture {
         if service_of(&request) == "tinykv.internal.Presence" {
             return Either::Left(gate.early_service().clone().call(request));
         }

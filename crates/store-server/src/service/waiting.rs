@@ -6,14 +6,13 @@ use std::{future::ready, net::SocketAddr, path::PathBuf, sync::Arc};
 use client::dial::STORE_WAITING_KEY;
 use config::Config;
 use futures_util::{StreamExt, future::Either, stream};
-use hyper::body::Incoming;
 use proto::internal::{
     InventoryPart, TakeInventoryRequest,
     store_recovery_server::{StoreRecovery, StoreRecoveryServer},
 };
 use rpc::{
     convert::{self, inventory},
-    net::mux::{Mux, ResponseFuture},
+    net::mux::{Mux, RequestBody, ResponseFuture},
     process::blocking,
 };
 use tokio::sync::Semaphore;
@@ -36,7 +35,7 @@ pub(crate) struct WaitingStore {
 }
 
 impl Mux for WaitingStore {
-    fn serve(&self, request: http::Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: http::Request<RequestBody>) -> ResponseFuture {
         if request.uri().path() != "/tinykv.internal.StoreRecovery/TakeInventory" {
             return Either::Right(ready(Ok(rejection().into_http())));
         }

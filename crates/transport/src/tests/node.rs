@@ -14,7 +14,7 @@ use std::{
 use engine::{Engine, MemoryEngine, WriteBatch};
 use eventually::eventually;
 use futures_util::future::{BoxFuture, Either};
-use hyper::{Request, body::Incoming};
+use hyper::Request;
 use proto::internal::{
     StreamHello, store_transport_client::StoreTransportClient,
     store_transport_server::StoreTransportServer,
@@ -32,7 +32,7 @@ use rpc::{
         acceptor::{Acceptor, Access},
         links::Links,
         listen::{self, Phase, Protocol},
-        mux::{Mux, ResponseFuture},
+        mux::{Mux, RequestBody, ResponseFuture},
     },
 };
 use runtime::{Fs, sim::SimFs};
@@ -92,7 +92,7 @@ impl Addresses for AddressBook {
 struct TransportMux(StoreTransportServer<Receiver>);
 
 impl Mux for TransportMux {
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
         Either::Left(self.0.clone().call(request))
     }
 }

@@ -2,11 +2,11 @@
 
 use config::{ByteSize, Config};
 use futures_util::future::Either;
-use hyper::{Request, body::Incoming};
+use hyper::Request;
 use rpc::{
     net::{
         listen::{self, Protocol},
-        mux::{Mux, ResponseFuture},
+        mux::{Mux, RequestBody, ResponseFuture},
         windows::Windows,
     },
     process::Process,
@@ -23,7 +23,7 @@ use crate::Counter;
 struct Unread;
 
 impl Mux for Unread {
-    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
         Either::Left(Box::pin(async move {
             let _request = request;
             std::future::pending().await
