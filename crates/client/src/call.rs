@@ -438,6 +438,10 @@ impl Call {
             {
                 return self.dispatch(id, ctx);
             }
+            StoreError::Refused { code: Code::ClusterMismatch, message } => {
+                let error = ctx.cache.on_foreign_store(&sent.target, message);
+                return self.back_off(id, BackoffReason::Store, Duration::ZERO, error, ctx);
+            }
             StoreError::Refused { code, message } => {
                 return Err(self.failure_error(id, Error::Refused { code, message }));
             }

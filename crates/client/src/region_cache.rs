@@ -204,7 +204,12 @@ impl RegionCache {
     pub fn on_route(&mut self, query: Option<&RouteQuery>, reply: RouteReply) -> Result<(), Error> {
         let route = match reply {
             Ok(route) => route,
-            Err(error) => {
+            Err(mut error) => {
+                // The query is the client's own, so the user has no request to correct. This is
+                // also the code of any error of PD that has no type.
+                if let Error::Scheduler { code: code @ Code::InvalidRequest, .. } = &mut error {
+                    *code = Code::SchedulerUnreachable;
+                }
                 if let Some(query) = query
                     && error.is_retryable()
                 {
@@ -474,6 +479,13 @@ impl RegionCache {
         // The store may have moved to another address.
         self.invalidate_store(store);
         self.switch_peer_from(region, store);
+    }
+
+    /// Handles a response from a store of another cluster, which has taken over the address of
+    /// `target`. Returns a retryable error. If the whole cluster was replaced, the next lookup fails.
+    pub(crate) fn on_foreign_store(&mut self, target: &Target, reason: String) -> Error {
+        self.on_store_failure(target.context.region_id, target.store);
+        Error::StoreUnreachable { store: target.store, address: target.address.to_string(), reason }
     }
 
     fn switch_peer_from(&mut self, region: RegionId, store: StoreId) {

@@ -217,8 +217,14 @@ impl ClusterSnapshot {
             {
                 removal_blockers.push((store.id, reason));
             }
-            let stats = client.store_stats(store.id).await?;
-            stores.push((store, stats));
+            match client.store_stats(store.id).await {
+                // The store has been decommissioned and forgotten since it was listed.
+                Err(error) if error.code() == types::Code::InvalidRequest => {
+                    tracing::debug!(store = store.id.0, %error, "omitting a forgotten store");
+                    unreachable_stores.remove(&store.id);
+                }
+                stats => stores.push((store, stats?)),
+            }
         }
 
         let has_much_txn_data = gc.as_ref().is_ok_and(GcState::has_no_collector)

@@ -444,6 +444,11 @@ fn transient_scheduler_errors_are_retried() {
     get a to region 1 on 1: ok
     ");
 
+    // The user cannot correct a lookup that the scheduler calls invalid.
+    let invalid = Error::Scheduler { code: Code::InvalidRequest, message: "unknown".to_owned() };
+    let mut cluster = MockCluster::new(KeyLayout::RawV1, &[]).faults([Fault::Scheduler(invalid)]);
+    cluster.run(get("a")).unwrap();
+
     // A cluster ID mismatch is not retried.
     let mismatch =
         Error::Scheduler { code: Code::ClusterMismatch, message: "mine is 7".to_owned() };

@@ -190,24 +190,25 @@ impl Client {
         region_error: Option<Box<errorpb::Error>>,
         error: &str,
     ) -> Result<()> {
-        if let Some(error) = region_error {
-            let error = wire::region_error(*error, &target.context);
-            self.inner.connections.on_store_error(&target.address, &error);
-            return Err(match error {
-                StoreError::Region(error) => {
-                    self.inner.routes.lock().on_region_error(target, &error);
-                    Error::Region(error)
-                }
-                StoreError::Refused { code, message } => Error::Refused { code, message },
-                StoreError::NotNow(reason) => Error::not_now(reason),
-                StoreError::Nonsense(what) => invalid_response(target, &what),
-            });
-        }
-        if !error.is_empty() {
-            let (code, message) = wire::split_code(error);
-            return Err(Error::refused(code.unwrap_or(Code::InvalidRequest), message));
-        }
-        Ok(())
+        let error = match region_error {
+            Some(error) => wire::region_error(*error, &target.context),
+            None if error.is_empty() => return Ok(()),
+            None => wire::rejection(error),
+        };
+
+        self.inner.connections.on_store_error(&target.address, &error);
+        Err(match error {
+            StoreError::Region(error) => {
+                self.inner.routes.lock().on_region_error(target, &error);
+                Error::Region(error)
+            }
+            StoreError::Refused { code: Code::ClusterMismatch, message } => {
+                self.inner.routes.lock().on_foreign_store(target, message)
+            }
+            StoreError::Refused { code, message } => Error::Refused { code, message },
+            StoreError::NotNow(reason) => Error::not_now(reason),
+            StoreError::Nonsense(what) => invalid_response(target, &what),
+        })
     }
 
     /// Converts the status of a failed RPC or a broken stream into an error.

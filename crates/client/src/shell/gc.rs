@@ -396,18 +396,15 @@ impl Client {
             }
         };
 
-        self.check_response(target, response.region_error, "")?;
+        let abort = response.error.as_ref().map_or("", |error| &error.abort);
+        self.check_response(target, response.region_error, abort)?;
         if let Some(error) = response.error {
             return Err(match error.locked {
                 // A prewrite is in flight. Its lock will be stored or released shortly.
                 Some(lock) => {
                     Error::Locked { lock_ts: TimeStamp(lock.lock_version), key: lock.key }
                 }
-                None if error.abort.is_empty() => unreachable(target, error.retryable),
-                None => {
-                    let (code, message) = wire::split_code(&error.abort);
-                    Error::refused(code.unwrap_or(Code::InvalidRequest), message)
-                }
+                None => unreachable(target, error.retryable),
             });
         }
 

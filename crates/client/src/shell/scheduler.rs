@@ -654,15 +654,7 @@ impl Scheduler {
                 }
                 RouteQuery::Store(store) => {
                     let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
-                    Ok(match self.get_store(request).await?.store {
-                        Some(found)
-                            if found.state() != metapb::StoreState::Tombstone
-                                && !found.address.is_empty() =>
-                        {
-                            Route::Store { store, address: found.address }
-                        }
-                        _ => Route::NoStore(store),
-                    })
+                    store_route(store, self.get_store(request).await)
                 }
             }
         })
@@ -913,6 +905,28 @@ fn region_route(response: Result<pdpb::GetRegionResponse>) -> Result<Route> {
             leader: wire::leader(response.leader.as_ref()),
         },
         _ => Route::NoRegion,
+    })
+}
+
+fn store_route(store: types::StoreId, response: Result<pdpb::GetStoreResponse>) -> Result<Route> {
+    let found = match response {
+        // The store's tombstone was deleted. PD's protocol has no error type for this case, so all
+        // TiKV clients match on the text.
+        Err(Error::Scheduler { code: Code::InvalidRequest, message })
+            if message.contains("not found") =>
+        {
+            None
+        }
+        Err(Error::Scheduler { code: Code::StoreRemoved, .. }) => None,
+        other => other?.store,
+    };
+    Ok(match found {
+        Some(found)
+            if found.state() != metapb::StoreState::Tombstone && !found.address.is_empty() =>
+        {
+            Route::Store { store, address: found.address }
+        }
+        _ => Route::NoStore(store),
     })
 }
 

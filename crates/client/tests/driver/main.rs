@@ -248,6 +248,19 @@ async fn rejections_keep_store_error_code() {
 }
 
 #[tokio::test]
+async fn store_of_another_cluster_at_a_cached_address_is_avoided() {
+    let cluster = Cluster::start(1, 2);
+    let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
+    client.raw().put("a", "1").await.unwrap();
+
+    cluster.set_leader("a", 2);
+    let mismatch = format!("cluster id mismatch [{}]", Code::ClusterMismatch);
+    cluster.fail_next(Fault::Text(mismatch));
+    client.raw().put("a", "2").await.unwrap();
+    assert_eq!(cluster.requests_to(2), 1);
+}
+
+#[tokio::test]
 async fn unreachable_store_error_includes_address() {
     let cluster = Cluster::start(1, 1);
     cluster.move_store(1, cluster::closed_address());

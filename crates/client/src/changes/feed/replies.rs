@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use types::{
-    Bytes, KeyMode, TimeStamp,
+    Bytes, Code, KeyMode, TimeStamp,
     changes::{BlockingLock, Outcome, Page, Poll},
     marks::sometimes,
 };
@@ -223,6 +223,9 @@ impl Feed {
                 self.last_error = Some(error.into());
             }
             StoreError::NotNow(reason) => self.last_error = Some(Error::not_now(reason)),
+            StoreError::Refused { code: Code::ClusterMismatch, message } => {
+                self.last_error = Some(cx.cache.on_foreign_store(target, message));
+            }
             StoreError::Refused { code, message } => {
                 self.tolerate(Error::Refused { code, message })?
             }
