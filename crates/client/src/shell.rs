@@ -25,6 +25,7 @@
 //! | `send.rs` | sending one raw request to a store |
 //! | `send_polls.rs` | sending one request of a change feed to a store |
 //! | `send_txn.rs` | sending one transactional command to a store |
+//! | `foreign_locks.rs` | resolving locks that name keys outside the client's keyspace |
 //! | `wire.rs` | conversions between protobuf messages and internal types |
 //! | `connections.rs` | the store connection pools |
 //! | `dial.rs` | address parsing, dialling and transport errors |
@@ -50,6 +51,7 @@ mod connections;
 pub mod dial;
 mod export;
 mod failover;
+mod foreign_locks;
 pub mod gc;
 mod gc_barrier;
 pub mod http;
@@ -94,6 +96,7 @@ use crate::{
     Call, CallOptions, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
     raw::{RoutingKey, routing_key},
     request::{Failure, Target},
+    txn::Command,
 };
 
 pub use changes::Changes;
@@ -416,9 +419,13 @@ impl Client {
                 let quota = self.scan_quota.as_ref();
                 let sending = send::to_store(connection, &target, request, context, ttls, quota);
                 match tokio::time::timeout(timeout, sending).await {
-                    Ok(Ok(reply)) => {
+                    Ok(Ok(mut reply)) => {
                         if let Err(error) = &reply {
                             inner.connections.on_store_error(&target.address, error);
+                        } else if let Ok(Response::Txn(response)) = &reply
+                            && let Some(resolving) = self.resolve_foreign_in(response, timeout)
+                        {
+                            reply = Err(resolving.await);
                         }
                         Input::Reply(piece, reply)
                     }
@@ -446,7 +453,13 @@ impl Client {
         let layout = self.layout_of(request);
         if self.scope() == Scope::FullKeys {
             let (RoutingKey::At(key) | RoutingKey::Before(key)) = routing_key(request);
-            target.context.api_version = self.scope().api_version(layout, &key);
+            target.context.api_version = match request {
+                // The first key may be an invalid secondary. V1 can resolve the keys of any prefix.
+                Request::Txn(Command::Resolve { .. }) if !key.starts_with(b"x") => {
+                    types::ApiVersion::V1
+                }
+                _ => self.scope().api_version(layout, &key),
+            };
         }
 
         // Bulk tools and readers of the other column families may want the MVCC records.

@@ -148,6 +148,7 @@ impl<'p> Chain<'p> {
                 } else if rows == scanned_rows {
                     rows_max = usize::try_from(page_rows - rows).unwrap_or(usize::MAX);
                 }
+                rows_max = rows_max.min(source.page_batch_rows_max());
             }
 
             let start = self.start_work(cx);

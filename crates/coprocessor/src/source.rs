@@ -43,6 +43,12 @@ pub trait Source {
         false
     }
 
+    /// Returns the most rows that a paged request may evaluate between two calls of
+    /// [`is_page_due`](Source::is_page_due). It must be at least 1.
+    fn page_batch_rows_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Returns the first unread key in scan order, if the last range has ended early.
     fn resume_key(&self) -> Option<Bytes> {
         None

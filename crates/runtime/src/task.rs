@@ -45,6 +45,11 @@ pub fn cpu_times() -> Option<CpuTimes> {
     read_cpu_times(Path::new("/proc/thread-self"))
 }
 
+/// Returns the CPU time that the calling thread has used, or `None` if a sandbox denies the clock.
+pub fn thread_cpu_time() -> Option<Duration> {
+    crate::platform::try_read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
 /// Returns the name, ID and CPU times of this process's threads that have one of `names`. The list
 /// is empty if the system does not report them.
 pub fn cpu_times_of(names: &[&str]) -> Vec<(String, String, CpuTimes)> {
@@ -70,7 +75,7 @@ fn read_cpu_times(task: &Path) -> Option<CpuTimes> {
 /// the rest of the slice, and with it part of the thread's share of the CPU.
 pub fn allow_preemption() {
     #[cfg(target_os = "linux")]
-    let _ = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    thread_cpu_time();
 }
 
 #[cfg(target_os = "linux")]

@@ -89,6 +89,14 @@ impl Layout {
         Ok(())
     }
 
+    /// Rejects a key that no transactional request can lock, whatever its API version.
+    pub(crate) fn check_lockable(self, key: &Bytes) -> Result<()> {
+        match self.api {
+            ApiMode::V1 | ApiMode::V1Ttl => check_key_bytes(key),
+            ApiMode::V2 => self.check_txn_end(ApiVersion::V1, std::slice::from_ref(key)),
+        }
+    }
+
     /// Encodes a key for a lookup. API modes v1 and v1ttl allow the empty key, because clients read
     /// it to find the leader of the first region.
     pub(crate) fn stored(self, user_key: &[u8]) -> Result<Cow<'_, [u8]>> {

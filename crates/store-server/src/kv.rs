@@ -283,7 +283,7 @@ impl KvService {
         }
 
         // Read the value again, and wait for the disk or the memory quota.
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
         let (value, reservation) = self.read(&context, timeout, GET_STEPS, get).await?;
         Ok(value.map(|value| reservation.resize_and_attach(value)))
@@ -295,7 +295,7 @@ impl KvService {
         }
 
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let steps = GET_STEPS * request.keys.len();
         let pairs = self.read(&context, timeout, steps, move |view| {
             view.raw_batch_get(&context, &request.cf, &request.keys)
@@ -375,7 +375,7 @@ impl KvService {
         }
 
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let scan = RawScan {
             cf: request.cf,
             start: request.start_key,
@@ -400,7 +400,7 @@ impl KvService {
         request: RawBatchScanRequest,
     ) -> RawBatchScanResponse {
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let steps = request.ranges.len();
         let scan = RawBatchScan {
             cf: request.cf,
@@ -427,7 +427,7 @@ impl KvService {
         request: RawGetKeyTtlRequest,
     ) -> RawGetKeyTtlResponse {
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let get = move |view: &View| view.raw_key_ttl(&context, &request.cf, &request.key);
         match self.read(&context, timeout, GET_STEPS, get).await.map(|(ttl, _)| ttl) {
             Ok(Some(ttl)) => RawGetKeyTtlResponse { ttl, ..RawGetKeyTtlResponse::default() },
@@ -471,7 +471,7 @@ impl KvService {
         }
 
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let steps = request.ranges.len();
         let ranges: Vec<KeyRange> = request.ranges.into_iter().map(key_range).collect();
 
@@ -549,20 +549,12 @@ impl KvService {
     /// Returns the time after which a paged read should end its page. The rest of the timeout is for
     /// the queue and for the last batch.
     pub(crate) fn page_time(&self, context: Option<&kvrpcpb::Context>) -> Duration {
-        let timeout = match context.map_or(0, |context| context.tinykv_timeout_ms) {
-            0 => self.timeout_for(context),
-            millis => self.timeout_for(context).min(Duration::from_millis(millis.into())),
+        let limit = self.reads.time_limit(client_timeout(context));
+        let limit = match context.map_or(0, |context| context.tinykv_timeout_ms) {
+            0 => limit,
+            millis => limit.min(Duration::from_millis(millis.into())),
         };
-        timeout / 4
-    }
-
-    /// Returns the timeout for a request, which is the smaller of the server's limit and the
-    /// client's `max_execution_duration_ms`.
-    pub(crate) fn timeout_for(&self, context: Option<&kvrpcpb::Context>) -> Duration {
-        match context.map_or(0, |context| context.max_execution_duration_ms) {
-            0 => self.reads.timeout(),
-            millis => self.reads.timeout().min(Duration::from_millis(millis)),
-        }
+        limit / 4
     }
 
     /// Charges `value` to the response memory quota until `value` is dropped. Returns `None` if the
@@ -594,7 +586,7 @@ impl KvService {
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         context: &RequestContext,
-        timeout: Duration,
+        timeout: Option<Duration>,
         steps: usize,
         read: impl Fn(&View) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<(T, Reservation), Error> {
@@ -639,8 +631,7 @@ impl KvService {
         let locks = storage.lock_snapshot(context);
         let read =
             move |view: &View| storage.txn_inspect_view(&locks, view, &leader_context, &read_fn);
-        let (found, _) =
-            self.read(&context.for_leader(), self.reads.timeout(), steps, read).await?;
+        let (found, _) = self.read(&context.for_leader(), None, steps, read).await?;
         Ok(found)
     }
 
@@ -670,6 +661,12 @@ impl KvService {
         };
         self.read_mvcc(context, 0, scan).await
     }
+}
+
+/// Returns the client's limit for one attempt, which is `max_execution_duration_ms`.
+pub(crate) fn client_timeout(context: Option<&kvrpcpb::Context>) -> Option<Duration> {
+    let millis = context?.max_execution_duration_ms;
+    (millis > 0).then(|| Duration::from_millis(millis))
 }
 
 /// Converts pairs to protobuf, attaching the memory reservation to the last pair.

@@ -54,7 +54,16 @@ impl Client {
             outcome(found, poll)
                 .inspect_err(|error| connections.on_store_error(&target.address, error))
         };
-        Ok(outcomes.into_iter().zip(&request.polls).map(parse).collect())
+        let mut outcomes: Vec<_> = outcomes.into_iter().zip(&request.polls).map(parse).collect();
+
+        for outcome in &mut outcomes {
+            if let Ok(Outcome::Locked(locks)) = outcome
+                && let Some(resolving) = self.resolve_foreign_blocking(locks)
+            {
+                *outcome = Err(resolving.await);
+            }
+        }
+        Ok(outcomes)
     }
 
     /// Returns `None` if the store declines to wait. An old store sees a request without polls, and

@@ -44,7 +44,7 @@ pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context 
 /// Tells the store for how long the client will wait for the response.
 pub(super) fn with_timeout(mut context: kvrpcpb::Context, timeout: Duration) -> kvrpcpb::Context {
     context.tinykv_timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-    // This limit stops an abandoned read, which a batch cannot cancel. The store's error is not
+    // This limit stops an abandoned read, which a batch cannot cancel. An older store's error is not
     // retryable, so the client's own timer gets a head start of one second.
     context.max_execution_duration_ms = u64::from(context.tinykv_timeout_ms) + 1000;
     context

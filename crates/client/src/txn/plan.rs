@@ -19,8 +19,15 @@ use crate::{
 /// the batch size limits.
 pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command>> {
     let takes_locks = matches!(command, Command::Prewrite(_) | Command::Lock(_));
+    // These keys come from another client's lock, which must be resolved even if they are invalid.
+    let resolves_locks = matches!(
+        command,
+        Command::CheckStatus(_) | Command::CheckSecondaries { .. } | Command::Resolve { .. }
+    );
     let to_request_key = |key: Bytes| -> Result<Bytes> {
-        raw::check_key(&key)?;
+        if !resolves_locks {
+            raw::check_key(&key)?;
+        }
         let key = layout.request_key(key);
         if takes_locks {
             check_lockable(&key)?;

@@ -151,3 +151,17 @@ fn count_that_runs_out_of_time_continues_on_the_next_page() {
         assert_eq!(counts.iter().map(number).sum::<i64>(), 100);
     }
 }
+
+#[test]
+fn page_that_is_due_from_the_start_advances_by_one_row() {
+    let mut pairs = table(0..10);
+    pairs.is_page_due = true;
+    pairs.page_batch_rows_max = Some(1);
+    let all = [all_records(TABLE)];
+    for is_reverse in [false, true] {
+        let whole = pages(vec![scan(is_reverse)], &all, 0, &mut pairs);
+        let pages = pages(vec![scan(is_reverse)], &all, 40, &mut pairs);
+        assert_eq!([pages.concat()], whole[..]);
+        assert!(pages[..10].iter().all(|page| page.len() == 1), "{pages:?}");
+    }
+}

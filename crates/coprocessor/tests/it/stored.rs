@@ -12,6 +12,7 @@ pub(crate) struct Pairs {
     /// The keys that an index lookup may read.
     pub(crate) lookup: Option<KeyRange>,
     pub(crate) is_page_due: bool,
+    pub(crate) page_batch_rows_max: Option<usize>,
     /// The unread pairs of the current range, in reverse scan order.
     range: Vec<(Vec<u8>, Vec<u8>)>,
     read: Option<(Vec<u8>, Vec<u8>)>,
@@ -20,6 +21,10 @@ pub(crate) struct Pairs {
 impl Source for Pairs {
     fn is_page_due(&self) -> bool {
         self.is_page_due
+    }
+
+    fn page_batch_rows_max(&self) -> usize {
+        self.page_batch_rows_max.unwrap_or(usize::MAX)
     }
 
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()> {

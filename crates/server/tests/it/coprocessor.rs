@@ -422,12 +422,26 @@ async fn enforces_memory_quota() {
 }
 
 #[tokio::test]
+async fn server_time_limit_is_final_but_a_page_advances() {
+    let limit = std::time::Duration::from_millis(50);
+    let mut table =
+        Table::with(0..1000, |it| it.server.end_point_request_max_handle_duration = limit).await;
+    let timed_out = table.send(table.endless_request()).await;
+    assert!(timed_out.other_error.contains("took longer than 50ms"), "{timed_out:?}");
+
+    let ranges = vec![rows(0, 1000); 1000];
+    let page = table.send(Request { paging_size: u64::MAX, ..table.request(100, ranges) }).await;
+    assert!(!handles(&page).is_empty());
+}
+
+#[tokio::test]
 async fn request_stops_on_deadline_or_client_disconnect() {
     let mut table = Table::with(0..1000, |_| {}).await;
     let mut with_deadline = table.endless_request();
     with_deadline.context.as_mut().unwrap().max_execution_duration_ms = 50;
     let timed_out = table.send(with_deadline).await;
-    assert!(timed_out.other_error.contains("took longer than 50ms"), "{timed_out:?}");
+    let busy = timed_out.region_error.unwrap().server_is_busy.unwrap();
+    assert!(busy.reason.contains("deadline is exceeded"), "{busy:?}");
 
     let mut client = table.txn.client.clone();
     let request = table.endless_request();

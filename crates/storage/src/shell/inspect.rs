@@ -142,6 +142,24 @@ impl Storage {
         Err(regions::key_not_in_region(&region, &key::encode(outside)))
     }
 
+    /// Checks that a transaction could lock the user key `key`, in any region.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the key is empty, too long or outside the transactional key space.
+    pub fn check_lockable(&self, key: &Bytes) -> Result<()> {
+        self.inner().checks().layout.check_lockable(key)
+    }
+
+    /// Checks that the request is addressed to this store, and to a region that the store leads.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same routing errors as a raw write.
+    pub fn check_route(&self, ctx: &RequestContext) -> Result<()> {
+        self.inner().checks().regions.check(ctx).map(drop)
+    }
+
     /// Calls `read` with a view of `snapshot` that hides raw keys.
     pub(super) fn with_txn_records<T>(
         &self,

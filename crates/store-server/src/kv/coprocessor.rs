@@ -15,6 +15,7 @@
 //! `paging_size_bytes`, and the hints for batched tasks.
 
 pub(super) mod cache;
+mod page_timer;
 
 use std::{cell::Cell, num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
@@ -34,6 +35,7 @@ use storage::{Error, ReadTarget, pick};
 use txn::{Cursor, CursorOptions, KeyError, Read};
 use types::{Bytes, Code, KeyRange, Region, key};
 
+use self::page_timer::PageTimer;
 use super::{
     KvService,
     details::{details, wants_details},
@@ -280,26 +282,28 @@ impl KvService {
                 None => None,
             };
 
-            let page_end = clock.monotonic() + page_time;
-            let is_page_due = || clock.monotonic() > page_end;
-            let rows = Rows::new(read, snapshot, region, keyspace.clone(), lookup.as_ref());
-            let mut rows = Rows { is_page_due: &is_page_due, ..rows };
-            let request_budget = RequestBudget::new(budget, &*clock);
-            let mut response =
-                match job.respond(&ranges_to_read, &mut rows, version, request_budget) {
-                    Ok(response) => response,
-                    // Pass engine and lock errors to the storage layer. It handles them in the same way
-                    // for all reads.
-                    Err(coprocessor::Error::Read(error)) => return Err(error),
-                    Err(error) => return Ok((error_response(error), None)),
-                };
+            let (response, served) = PageTimer::run(&*clock, page_time, |timer| {
+                let is_page_due = || timer.is_due();
+                let keyspace = keyspace.clone();
+                let rows = Rows::new(read, snapshot, region, keyspace, lookup.as_ref(), timer);
+                let mut rows = Rows { is_page_due: &is_page_due, ..rows };
+                let budget = RequestBudget::new(budget, &*clock, timer);
+                (job.respond(&ranges_to_read, &mut rows, version, budget), rows.served)
+            });
+            let mut response = match response {
+                Ok(response) => response,
+                // Pass engine and lock errors to the storage layer. It handles them in the same way
+                // for all reads.
+                Err(coprocessor::Error::Read(error)) => return Err(error),
+                Err(error) => return Ok((error_response(error), None)),
+            };
 
             if let Some(start) = start {
                 let elapsed = clock.monotonic() - start;
-                let details = details(&rows.served, budget.meter.versions(), elapsed);
+                let details = details(&served, budget.meter.versions(), elapsed);
                 response.exec_details_v2 = Some(details.into());
             }
-            Ok((response, Some(rows.served)))
+            Ok((response, Some(served)))
         };
 
         // Discard the returned reservation. It is empty, because the closure has already attached
@@ -423,7 +427,7 @@ struct Rows<'a> {
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
     is_page_due: &'a dyn Fn() -> bool,
-    is_paged: bool,
+    timer: &'a PageTimer<'a>,
     /// Whether a point get or an earlier cursor has met newer data.
     met_newer_data: bool,
     /// The rows read so far. An aggregation reads far more than it returns.
@@ -437,6 +441,7 @@ impl<'a> Rows<'a> {
         region: &Region,
         keyspace: Bytes,
         lookup: Option<&KeyRange>,
+        timer: &'a PageTimer<'a>,
     ) -> Rows<'a> {
         let region_range = storage::user_range(region);
         let lookup = lookup.map(|lookup| region_range.intersect(lookup));
@@ -449,7 +454,7 @@ impl<'a> Rows<'a> {
             keyspace,
             cursor: None,
             is_page_due: &|| false,
-            is_paged: false,
+            timer,
             met_newer_data: false,
             served,
         }
@@ -493,12 +498,16 @@ impl Source for Rows<'_> {
         };
         self.met_newer_data = self.has_met_newer_data();
         let cursor = self.read.cursor(self.snapshot, &range, options)?;
-        self.cursor = Some(cursor.paged(self.is_paged.then_some(self.is_page_due)));
+        self.cursor = Some(cursor.paged(self.timer.is_paged().then_some(self.is_page_due)));
         Ok(())
     }
 
     fn set_paged(&mut self, is_paged: bool) {
-        self.is_paged = is_paged;
+        self.timer.set_paged(is_paged);
+    }
+
+    fn page_batch_rows_max(&self) -> usize {
+        self.timer.batch_rows_max()
     }
 
     fn is_page_due(&self) -> bool {
@@ -584,18 +593,24 @@ impl Source for Rows<'_> {
 struct RequestBudget<'a> {
     budget: &'a ReadBudget<'a>,
     clock: &'a dyn Clock,
+    timer: &'a PageTimer<'a>,
     /// False once the plan has used the current time or a random number.
     is_deterministic: Cell<bool>,
 }
 
 impl<'a> RequestBudget<'a> {
-    fn new(budget: &'a ReadBudget<'a>, clock: &'a dyn Clock) -> RequestBudget<'a> {
-        RequestBudget { budget, clock, is_deterministic: Cell::new(true) }
+    fn new(
+        budget: &'a ReadBudget<'a>,
+        clock: &'a dyn Clock,
+        timer: &'a PageTimer<'a>,
+    ) -> RequestBudget<'a> {
+        RequestBudget { budget, clock, timer, is_deterministic: Cell::new(true) }
     }
 }
 
 impl Budget for RequestBudget<'_> {
     fn check(&mut self, bytes: usize) -> coprocessor::Result<()> {
+        self.timer.check()?;
         Ok(self.budget.check(bytes).map_err(txn::Error::Engine)?)
     }
 

@@ -14,9 +14,18 @@
 //! reservation and restarts.
 //!
 //! Admission control decides the order in which reads enter the pool. A read in the pool is aborted
-//! when the client cancels the request or the deadline passes.
+//! when the client cancels the request, or at one of two time limits:
+//!
+//! - The client's timeout limits one attempt by the wall clock. The error is retryable.
+//! - The server's limit bounds the read's own work, which is its CPU time and its waits for the
+//!   disk. The error is final, so a lack of CPU time must not cause it.
 
-use std::{any::Any, pin::pin, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use engine::Meter;
 use futures_util::future::BoxFuture;
@@ -24,6 +33,7 @@ use rpc::admission::memory_quota::{self, MemoryQuota, Reservation, SharedReserva
 use runtime::{
     Clock, Pool, blocking,
     pool::{Length, Permit, Statistics},
+    task::thread_cpu_time,
     wait::{self, Wait},
 };
 use storage::{DiskJob, DiskThreads, Error};
@@ -56,7 +66,8 @@ pub(crate) struct Reads {
     pool: Pool,
     admission: Admission,
     clock: Arc<dyn Clock>,
-    timeout: Duration,
+    /// The server's limit for the work of one read.
+    work_max: Duration,
     memory: MemoryQuota,
     cache_validator: Arc<CacheValidator>,
 }
@@ -108,17 +119,73 @@ enum PoolOutcome {
     Preempted(PoolRead),
 }
 
+/// Measures one attempt in the pool. The wait in the pool's queue does not count. Only the attempt's
+/// own thread may use the timer, because it reads that thread's CPU clock.
+#[derive(Clone)]
+struct ReadTimer {
+    clock: Arc<dyn Clock>,
+    /// The permit owns a copy of the timer.
+    permit: Weak<Permit>,
+    started_at: Duration,
+    cpu_time_before: Option<Duration>,
+    timeout: Option<Duration>,
+    work_max: Duration,
+}
+
+impl ReadTimer {
+    fn start(
+        clock: Arc<dyn Clock>,
+        permit: &Arc<Permit>,
+        timeout: Option<Duration>,
+        work_max: Duration,
+    ) -> ReadTimer {
+        ReadTimer {
+            started_at: clock.monotonic(),
+            cpu_time_before: thread_cpu_time(),
+            permit: Arc::downgrade(permit),
+            clock,
+            timeout,
+            work_max,
+        }
+    }
+
+    /// Returns the error for the limit that the attempt has reached, if any.
+    fn check(&self) -> Result<(), Error> {
+        let elapsed = self.clock.monotonic().saturating_sub(self.started_at);
+        if let Some(timeout) = self.timeout.filter(|timeout| elapsed >= *timeout) {
+            // client-go matches on the first phrase, and then tries another replica at once.
+            let reason = format!("deadline is exceeded: the read took longer than {timeout:?}");
+            return Err(RegionError::ServerIsBusy { reason, retry_after: Duration::ZERO }.into());
+        }
+
+        // The work cannot exceed the elapsed time, which is cheaper to read.
+        let work_max = self.work_max;
+        if elapsed >= work_max && self.work().is_none_or(|work| work >= work_max) {
+            let message =
+                format!("request took longer than {work_max:?}: request less data at a time");
+            return Err(Error::InvalidRequest(Subcode::ReadTimeout.tag(&message)));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the system has no CPU clock.
+    fn work(&self) -> Option<Duration> {
+        let disk_time = self.permit.upgrade().map_or(Duration::ZERO, |permit| permit.disk_time());
+        Some(thread_cpu_time()?.saturating_sub(self.cpu_time_before?) + disk_time)
+    }
+}
+
 impl Reads {
-    /// Creates a read scheduler that runs long reads in `pool` and limits each read to `timeout`.
+    /// Creates a read scheduler that runs long reads in `pool` and limits each read to `work_max`.
     pub(crate) fn new(
         pool: Pool,
         admission: Admission,
         clock: Arc<dyn Clock>,
-        timeout: Duration,
+        work_max: Duration,
         memory: MemoryQuota,
     ) -> Reads {
         let cache_validator = Arc::new(CacheValidator::new(runtime::Rng::from_entropy().u64()));
-        Reads { pool, admission, clock, timeout, memory, cache_validator }
+        Reads { pool, admission, clock, work_max, memory, cache_validator }
     }
 
     /// Returns the store's admission control.
@@ -126,9 +193,9 @@ impl Reads {
         &self.admission
     }
 
-    /// Returns the maximum duration of a read.
-    pub(crate) fn timeout(&self) -> Duration {
-        self.timeout
+    /// Returns the smaller of the server's limit and the client's `timeout`.
+    pub(crate) fn time_limit(&self, timeout: Option<Duration>) -> Duration {
+        timeout.map_or(self.work_max, |timeout| timeout.min(self.work_max))
     }
 
     /// Returns the clock that times the reads.
@@ -159,12 +226,12 @@ impl Reads {
     /// lower bound on the cost in cursor steps. `read` may be called several times.
     ///
     /// # Errors
-    /// Returns any error from `read`. Also fails if the read exceeds `timeout`, if no memory
-    /// becomes available within `timeout`, or if the store is overloaded.
+    /// Returns any error from `read`. Also fails if the read exceeds the client's `timeout` or the
+    /// server's limit, if no memory becomes available in time, or if the store is overloaded.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         steps: usize,
-        timeout: Duration,
+        timeout: Option<Duration>,
         mut read: impl FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Reservation), Error> {
         let reservation = SharedReservation::new(self.memory.empty_reservation());
@@ -207,7 +274,7 @@ impl Reads {
     async fn run_in_pool(
         &self,
         mut length: Length,
-        timeout: Duration,
+        timeout: Option<Duration>,
         mut reservation: SharedReservation,
         mut read: PoolRead,
     ) -> Result<(PoolValue, Reservation), Error> {
@@ -239,8 +306,8 @@ impl Reads {
     }
 
     /// Returns the deadline of a read that starts now with the given `timeout`.
-    pub(crate) fn deadline_after(&self, timeout: Duration) -> Duration {
-        self.clock.monotonic() + timeout
+    pub(crate) fn deadline_after(&self, timeout: Option<Duration>) -> Duration {
+        self.clock.monotonic() + self.time_limit(timeout)
     }
 
     /// Waits for a new reservation after a read ran out of quota. `bytes` is the size that the read
@@ -262,12 +329,23 @@ impl Reads {
     async fn attempt_in_pool(
         &self,
         length: Length,
-        timeout: Duration,
+        timeout: Option<Duration>,
         reservation: &SharedReservation,
         mut read: PoolRead,
     ) -> Result<PoolOutcome, Error> {
+        // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
+        // that the token is gone and treats the request as cancelled.
+        let client_alive = Arc::new(());
+        let client = Arc::downgrade(&client_alive);
+
+        let clock = Arc::clone(&self.clock);
+        let work_max = self.work_max;
         let reservation = reservation.clone();
         let attempt = move |permit: &Arc<Permit>| {
+            let timer = ReadTimer::start(clock, permit, timeout, work_max);
+            let watchdog = timer.clone();
+            permit.cancel_if(move || client.strong_count() == 0 || watchdog.check().is_err());
+
             let meter = if length == Length::Cold {
                 Meter::bounded(COLD_STEPS, reservation.grow_fn())
             } else {
@@ -284,6 +362,8 @@ impl Reads {
             });
             if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
                 PoolOutcome::Done(result)
+            } else if let Err(error) = timer.check() {
+                PoolOutcome::Done(Err(error))
             } else if reservation.denied_bytes().is_some() {
                 PoolOutcome::OutOfQuota(read)
             } else {
@@ -291,35 +371,21 @@ impl Reads {
             }
         };
 
-        let (outcome, elapsed) = self.submit(length, self.current_work(), timeout, attempt).await?;
-        if elapsed >= timeout && !matches!(outcome, PoolOutcome::Done(_)) {
-            return Err(timeout_error(timeout));
-        }
-        Ok(outcome)
+        let outcome = self.submit(length, self.current_work(), attempt).await;
+        drop(client_alive);
+        outcome
     }
 
-    /// Runs `job` in the pool once it is admitted. Returns its result and its duration.
+    /// Runs `job` in the pool once it is admitted.
     async fn submit<T: Send + 'static>(
         &self,
         length: Length,
         work: Work,
-        timeout: Duration,
         job: impl FnOnce(&Arc<Permit>) -> T + Send + 'static,
-    ) -> Result<(T, Duration), Error> {
-        // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
-        // that the token is gone and treats the request as cancelled.
-        let client_alive = Arc::new(());
-        let client = Arc::downgrade(&client_alive);
-
+    ) -> Result<T, Error> {
         let clock = Arc::clone(&self.clock);
         let timed_job = move |permit: &Arc<Permit>| {
-            // A timeout is a final error, so the wait behind other clients must not count.
             let start = clock.monotonic();
-            let timer = Arc::clone(&clock);
-            permit.cancel_if(move || {
-                client.strong_count() == 0 || timer.monotonic() - start >= timeout
-            });
-
             let result = match work.kind {
                 Kind::Background => blocking::in_background(|| job(permit)),
                 _ => job(permit),
@@ -347,13 +413,12 @@ impl Reads {
         self.admission.submit(lane, work, Box::new(start_job));
 
         let result = wait.on(result_rx).await;
-        drop(client_alive);
         let (result, elapsed, permit) = result.map_err(|_| self.dropped_error())??;
 
         let work_time = elapsed.saturating_sub(permit.disk_time());
         wait::note_work(work_time, permit.disk_time());
         self.admission.charge(lane, &work, work_time + DISK_WAIT_COST * permit.disk_waits());
-        Ok((result, elapsed))
+        Ok(result)
     }
 
     /// Describes a read that starts to wait for the pool now. Its cost is charged afterwards.
@@ -383,7 +448,14 @@ impl DiskThreads for Reads {
             work.kind = Kind::Patient;
         }
         Box::pin(async move {
-            self.submit(Length::Cold, work, Duration::MAX, |_| job()).await.map(drop)
+            // As for a read, the pool stops the job once this future is dropped.
+            let caller_alive = Arc::new(());
+            let caller = Arc::downgrade(&caller_alive);
+            let job = move |permit: &Arc<Permit>| {
+                permit.cancel_if(move || caller.strong_count() == 0);
+                job();
+            };
+            self.submit(Length::Cold, work, job).await
         })
     }
 }
@@ -395,7 +467,27 @@ pub(crate) async fn offload_if_large(bytes: usize) {
     }
 }
 
-fn timeout_error(timeout: Duration) -> Error {
-    let message = format!("request took longer than {timeout:?}: request less data at a time");
-    Error::InvalidRequest(Subcode::ReadTimeout.tag(&message))
+#[cfg(test)]
+mod tests {
+    use runtime::sim::SimClock;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn time_without_a_cpu_counts_only_towards_the_retryable_limit() {
+        let minute = Duration::from_secs(60);
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let pool = Pool::start("reads", 2, 2, clock.clone()).unwrap();
+        let admission = Admission::for_test(clock.clone());
+        let reads = Reads::new(pool, admission, clock.clone(), minute, MemoryQuota::new(1 << 20));
+
+        let starved = move |budget: &ReadBudget<'_>| {
+            clock.advance(2 * minute);
+            Ok(budget.check(0)?)
+        };
+        reads.run(usize::MAX, None, starved.clone()).await.unwrap();
+        let error = reads.run(usize::MAX, Some(minute), starved).await.unwrap_err();
+        assert!(matches!(error, Error::Region(RegionError::ServerIsBusy { .. })), "{error}");
+        reads.stop();
+    }
 }

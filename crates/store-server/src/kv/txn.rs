@@ -17,6 +17,7 @@ mod mvcc;
 pub(crate) mod peers;
 mod pipelined;
 pub(crate) mod status;
+mod unlockable;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -42,14 +43,14 @@ use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
     commands::{
         BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup, Command, Commit, LockMode,
-        LockedKey, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite, ResolveLocks,
-        TtlRule, TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
+        LockedKey, MutationOp, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite,
+        ResolveLocks, TtlRule, TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
     },
 };
 use types::{Bytes, FeatureLevel, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
 
 use super::{
-    GET_STEPS, KvService, attach_reservation,
+    GET_STEPS, KvService, attach_reservation, client_timeout,
     details::{details, wants_details},
     errors::{ErrorResponse, KeyErrorResponse},
     reads::{ReadBudget, offload_if_large},
@@ -281,7 +282,7 @@ impl KvService {
             ReadTarget::Range(_) => 0,
             ReadTarget::Ranges(ranges) => GET_STEPS * ranges.len(),
         };
-        let timeout = self.timeout_for(context.as_ref());
+        let timeout = client_timeout(context.as_ref());
         let context = Arc::new(context);
         let read = Arc::new(read);
         let span = target.span();
@@ -352,12 +353,16 @@ impl KvService {
         .await
     }
 
-    /// Authorizes the prewrite or flush of a restricted caller.
+    /// Validates a prewrite or a flush, and authorizes that of a restricted caller.
     async fn admit_prewrite(
         &self,
         context: &RequestContext,
         command: &Prewrite,
     ) -> Result<(), Failure> {
+        let locked = command.mutations.iter().filter(|it| it.op != MutationOp::CheckNotExists);
+        let secondaries = if command.use_async_commit { &command.secondaries[..] } else { &[] };
+        self.check_resolvable(locked.map(|it| &it.key), &command.primary, secondaries)?;
+
         let Some(limits) = self.limits() else { return Ok(()) };
         Box::pin(self.admit_locks(limits, context, command.start_ts, command.keys())).await
     }
@@ -419,6 +424,9 @@ impl KvService {
     }
 
     pub(crate) async fn kv_cleanup(&self, request: CleanupRequest) -> CleanupResponse {
+        if !self.is_lockable(&request.key) {
+            return self.if_routed_here(request.context.as_ref(), CleanupResponse::default());
+        }
         if let Some(limits) = self.limits() {
             match Box::pin(self.guard_cleanup(limits, &request)).await {
                 Ok(Some(response)) => return response,
@@ -451,7 +459,9 @@ impl KvService {
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
     ) -> CheckTxnStatusResponse {
-        if let Some(limits) = self.limits() {
+        if let Some(limits) = self.limits()
+            && self.is_lockable(&request.primary_key)
+        {
             match Box::pin(self.guard_status(limits, &request)).await {
                 Ok(Some(response)) => return response,
                 Ok(None) => {}
@@ -468,8 +478,8 @@ impl KvService {
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
     ) -> CheckTxnStatusResponse {
-        if let Some(response) = status::check_invalid_primary(&request) {
-            return response;
+        if !self.is_lockable(&request.primary_key) {
+            return self.unlockable_status(request);
         }
 
         let context = context(request.context.as_ref());
@@ -524,7 +534,9 @@ impl KvService {
         &self,
         request: CheckSecondaryLocksRequest,
     ) -> CheckSecondaryLocksResponse {
-        if let Some(limits) = self.limits() {
+        if let Some(limits) = self.limits()
+            && request.keys.iter().all(|key| self.is_lockable(key))
+        {
             match Box::pin(self.guard_secondaries(limits, &request)).await {
                 Ok(Some(response)) => return response,
                 Ok(None) => {}
@@ -540,6 +552,11 @@ impl KvService {
         &self,
         request: CheckSecondaryLocksRequest,
     ) -> CheckSecondaryLocksResponse {
+        if !request.keys.iter().all(|key| self.is_lockable(key)) {
+            let rolled_back = CheckSecondaryLocksResponse::default();
+            return self.if_routed_here(request.context.as_ref(), rolled_back);
+        }
+
         let context = context(request.context.as_ref());
         let start_ts = TimeStamp(request.start_version);
         let command = CheckSecondaryLocks { keys: request.keys, start_ts };
@@ -561,11 +578,15 @@ impl KvService {
         let with_values = request.return_values;
         let with_existence = request.check_existence;
         let form = SharedLockForm::for_request(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = self.reads().time_limit(client_timeout(request.context.as_ref()));
         let tag =
             request.context.take().map(|context| context.resource_group_tag).unwrap_or_default();
         let command = pessimistic_lock(request, self.level());
 
+        let locked = command.keys.iter().map(|it| &it.key);
+        if let Err(error) = self.check_resolvable(locked, &command.primary, &[]) {
+            return PessimisticLockResponse::from_key_error(error);
+        }
         if let Some(limits) = self.limits() {
             if let Err(error) = self.check_issued(command.for_update_ts).await {
                 return PessimisticLockResponse::from_key_error(error);
@@ -668,7 +689,18 @@ impl KvService {
         self.resolve_region_locks(&context, move |lock| matcher.matches(lock), make_command).await
     }
 
-    pub(crate) async fn kv_resolve_lock(&self, request: ResolveLockRequest) -> ResolveLockResponse {
+    pub(crate) async fn kv_resolve_lock(
+        &self,
+        mut request: ResolveLockRequest,
+    ) -> ResolveLockResponse {
+        // A client resolves every secondary that an async commit lists. An empty list would stand
+        // for the whole region.
+        let has_keys = !request.keys.is_empty();
+        request.keys.retain(|key| self.is_lockable(key));
+        if has_keys && request.keys.is_empty() {
+            return self.if_routed_here(request.context.as_ref(), ResolveLockResponse::default());
+        }
+
         let context = context(request.context.as_ref());
         let txns: BTreeMap<TimeStamp, TimeStamp> = if request.txn_infos.is_empty() {
             [(TimeStamp(request.start_version), TimeStamp(request.commit_version))].into()
@@ -750,7 +782,7 @@ impl KvService {
             Err(error) => return ScanLockResponse::failed(&error),
         }
 
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = client_timeout(request.context.as_ref());
         let context = &context;
         let form = SharedLockForm::for_request(request.context.as_ref());
         let scan_page = |rest: KeyRange, remaining: usize| {

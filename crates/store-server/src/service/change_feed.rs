@@ -99,7 +99,7 @@ impl ChangeFeed for ChangeFeedService {
         let views = request.polls.iter().map(|poll| take_view(&kv, request.key_mode, poll));
         let views = join_all(views).await;
         let read = move |budget: &ReadBudget<'_>| read_all(&request, &views, budget);
-        let outcomes = match kv.reads().run(usize::MAX, kv.reads().timeout(), read).await {
+        let outcomes = match kv.reads().run(usize::MAX, None, read).await {
             Ok((mut outcomes, reservation)) => {
                 if let Some(page) = outcomes.iter_mut().rev().find_map(|it| it.page.as_mut()) {
                     page.position = reservation.attach_to(std::mem::take(&mut page.position));

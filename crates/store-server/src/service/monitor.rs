@@ -121,7 +121,7 @@ impl MonitorService {
     /// Returns whether the store holds a committed transactional key, or false if the search fails.
     async fn has_txn_data(&self) -> bool {
         let storage = self.kv.storage().clone();
-        let search = self.kv.reads().run(LONG_READ_STEPS, TXN_DATA_TIMEOUT, move |_| {
+        let search = self.kv.reads().run(LONG_READ_STEPS, Some(TXN_DATA_TIMEOUT), move |_| {
             inspect(&storage, |snapshot| {
                 Ok(snapshot.iter(ColumnFamily::Write, &KeyRange::all())?.seek_to_first()?)
             })

@@ -73,9 +73,8 @@ impl Export {
         let view = self.view.clone();
         let context = self.context;
         let scan_range = range.clone();
-        let timeout = self.reads.timeout();
 
-        let read = self.reads.run(usize::MAX, timeout, move |budget| {
+        let read = self.reads.run(usize::MAX, None, move |budget| {
             view.metered(budget.meter).raw_page(&context, cf, &scan_range, PART_BYTES)
         });
         let read = WORK.scope(self.reads.admission().work(Kind::Background), read);

@@ -7,7 +7,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use testkit::wire;
-use types::{Bytes, key, limits};
+use types::{Bytes, key};
 
 use super::rig::{MINUTE, Rig, call, lock, prewrite};
 
@@ -78,26 +78,6 @@ async fn known_outcome_is_applied_while_a_slow_client_can_still_commit() {
         assert_eq!(outcome(rig, &keys[n]).await, Some(Op::Put));
     }
     commit(&slow, slow_ts).await;
-}
-
-#[tokio::test]
-async fn locks_with_an_invalid_primary_are_rolled_back() {
-    let rig = &Rig::v1().await;
-    set_grace_period(rig, "1ms").await;
-
-    let mut expected = Vec::new();
-    for length in [0, limits::KEY_BYTES_MAX + 1, 10 * limits::KEY_BYTES_MAX] {
-        let primary = Bytes::from(vec![b'p'; length]);
-        let (written, locked, ts) = begin(rig).await;
-        plant(rig, prewrite(&written, &primary, ts, 1)).await;
-        let request = lock(&locked, &primary, ts, 1);
-        assert_eq!(call!(rig, "write", &locked, PessimisticLock(request)).errors, []);
-        expected.extend([(written, Some(Op::Rollback)), (locked, None)]);
-    }
-
-    for (key, result) in expected {
-        assert_eq!(outcome(rig, &key).await, result, "{key:?}");
-    }
 }
 
 #[tokio::test]

@@ -26,11 +26,11 @@ type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 /// and restarts the scan.
 ///
 /// # Errors
-/// Returns any error from `scan_page`. Also fails if no memory becomes available within `timeout`,
+/// Returns any error from `scan_page`. Also fails if no memory becomes available in time,
 /// or if the locks can never fit in the quota.
 pub(crate) async fn list<F>(
     reads: &Reads,
-    timeout: Duration,
+    timeout: Option<Duration>,
     range: KeyRange,
     limit: u32,
     form: SharedLockForm,
@@ -148,7 +148,7 @@ mod tests {
         let other_response = [(); 2].map(|()| quota.charge(vec![0; 600 << 10].into()));
         {
             let mut scan =
-                pin!(list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(3)));
+                pin!(list(&reads, None, KeyRange::all(), 0, SharedLockForm::Flat, pages(3)));
             // The scan yields after each page, so poll repeatedly to reach the quota wait.
             for _ in 0..4 {
                 assert!(scan.as_mut().poll(&mut cx).is_pending());
@@ -167,8 +167,7 @@ mod tests {
         }
         assert_eq!(quota.reserved_bytes(), 0);
 
-        let rejected =
-            list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(5)).await;
+        let rejected = list(&reads, None, KeyRange::all(), 0, SharedLockForm::Flat, pages(5)).await;
         assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");
         reads.stop();
     }

@@ -95,7 +95,7 @@ impl KvService {
         let context = context(request.context.as_ref());
         let max_ts = TimeStamp(request.max_ts);
         let range = KeyRange { start: request.start_key, end: Bytes::new() };
-        let timeout = self.timeout_for(request.context.as_ref());
+        let timeout = crate::kv::client_timeout(request.context.as_ref());
 
         let scan_page = |rest: KeyRange, remaining: usize| {
             let is_old = move |lock: &Lock| lock.start_ts <= max_ts;

@@ -4,11 +4,13 @@
 //! These functions resolve a transaction only if its TTL has expired as of `now`. Callers must not
 //! use an unverified client timestamp for `now`.
 
+use std::collections::BTreeSet;
+
 use proto::kvrpcpb::{
-    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, KeyError,
-    LockInfo, Op, PessimisticRollbackRequest, ResolveLockRequest, TxnNotFound,
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op,
+    PessimisticRollbackRequest, ResolveLockRequest,
 };
-use types::{Bytes, TimeStamp, limits::KEY_BYTES_MAX};
+use types::{Bytes, TimeStamp};
 
 use super::peers::Failure;
 use crate::kv::KvService;
@@ -77,30 +79,6 @@ fn status_request(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnS
     }
 }
 
-/// Responds to a status check of a primary key that is empty or too long.
-///
-/// Another region may have accepted locks that name this primary. An error would leave them in
-/// place forever. No prewrite can lock the key, so a rollback needs no record.
-pub(super) fn check_invalid_primary(
-    request: &CheckTxnStatusRequest,
-) -> Option<CheckTxnStatusResponse> {
-    if (1..=KEY_BYTES_MAX).contains(&request.primary_key.len()) {
-        return None;
-    }
-
-    let mut response = CheckTxnStatusResponse::default();
-    if !request.rollback_if_not_exist {
-        let primary_key = request.primary_key.clone();
-        let txn_not_found = Some(TxnNotFound { start_ts: request.lock_ts, primary_key });
-        response.error = Some(Box::new(KeyError { txn_not_found, ..KeyError::default() }));
-    } else if request.resolving_pessimistic_lock {
-        response.set_action(Action::LockNotExistDoNothing);
-    } else {
-        response.set_action(Action::LockNotExistRollback);
-    }
-    Some(response)
-}
-
 impl KvService {
     /// Reads the transaction's status at `key` without resolving the transaction.
     pub(crate) async fn peek_status(
@@ -158,17 +136,26 @@ impl KvService {
 
     /// Decides the transaction of `lock` as if it had expired. Unlike an expiry, this also leaves a
     /// rollback record for a pessimistic primary lock, so that its client cannot commit later.
+    ///
+    /// A faulty client may name a primary whose own lock names another. The end of that chain then
+    /// decides. A cycle has no end, so the first key that is reached twice stands in for it.
     pub(crate) async fn force_status(&self, lock: &LockInfo) -> Result<Status, Failure> {
-        let request = CheckTxnStatusRequest {
-            rollback_if_not_exist: true,
-            resolving_pessimistic_lock: false,
-            ..status_request(&lock.primary_lock, TimeStamp(lock.lock_version), TimeStamp::MAX)
-        };
-        match self.send_status_request(request).await? {
-            Status::Live { lock, .. } if lock.use_async_commit => {
-                self.recover_async_commit(&lock, TimeStamp::MAX).await
+        let mut primary = lock.primary_lock.clone();
+        let mut visited = BTreeSet::new();
+        loop {
+            let request = CheckTxnStatusRequest {
+                rollback_if_not_exist: true,
+                resolving_pessimistic_lock: false,
+                verify_is_primary: visited.insert(primary.clone()),
+                ..status_request(&primary, TimeStamp(lock.lock_version), TimeStamp::MAX)
+            };
+            match self.send_status_request(request).await? {
+                Status::NotPrimary(next) if !is_pessimistic(lock) => primary = next.primary_lock,
+                Status::Live { lock, .. } if lock.use_async_commit => {
+                    return self.recover_async_commit(&lock, TimeStamp::MAX).await;
+                }
+                status => return Ok(status),
             }
-            status => Ok(status),
         }
     }
 

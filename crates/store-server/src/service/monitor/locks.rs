@@ -47,7 +47,7 @@ pub(super) async fn list(kv: &KvService, visible: Visible) -> Result<StoreTransa
     let storage = kv.storage().clone();
     let filter = visible.clone();
     let scan = move |budget: &ReadBudget<'_>| scan_locks(&storage, &filter, budget);
-    let (mut found, _) = kv.reads().run(LONG_READ_STEPS, SCAN_TIMEOUT, scan).await?;
+    let (mut found, _) = kv.reads().run(LONG_READ_STEPS, Some(SCAN_TIMEOUT), scan).await?;
 
     let owners = &kv.profile().owners;
     for holder in &mut found.holders {

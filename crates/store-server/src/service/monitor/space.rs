@@ -45,7 +45,7 @@ pub(super) async fn measure(
         let page_end = clock.monotonic() + PAGE_TIME;
         view.metered(budget.meter).measure_space(&query, &region, &|| clock.monotonic() > page_end)
     };
-    let read = kv.reads().run(LONG_READ_STEPS, kv.reads().timeout(), scan);
+    let read = kv.reads().run(LONG_READ_STEPS, None, scan);
     let work = kv.reads().admission().work(Kind::Background);
     let (page, _) = WORK.scope(work, read).await.map_err(unavailable)?;
 
