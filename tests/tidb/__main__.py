@@ -24,6 +24,7 @@ from typing import Iterator
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "clients"))
 
+import manual
 import mysqltest
 from cluster import Cluster, free_address  # type: ignore[import-not-found]
 
@@ -34,6 +35,7 @@ SUITES = {
     "placement": [],
     "lightning": ["dumpling", "tidb-lightning", "tidb-lightning-ctl"],
     "sql-diff": [],
+    "manual": [],
 }
 # These files race with TiDB's background work, such as loading statistics, so they get one rerun.
 TIMING_DEPENDENT = {
@@ -129,8 +131,12 @@ def run_suite(suite: str, args: argparse.Namespace) -> bool:
     """Runs a suite in the current directory, and returns whether it passed."""
     if suite == "integration":
         return run_integration(args)
+    if suite == "manual":
+        with tidb(args.tinykv, "cluster") as (port, endpoints):
+            manual.run(args.tinykv, endpoints, port)
+        return True
     if suite == "sql-diff":
-        with tidb(args.tinykv, "cluster") as port:
+        with tidb(args.tinykv, "cluster") as (port, _):
             command = ["dev/sql-diff", f"127.0.0.1:{port}", f"--queries={args.queries}"]
             passed = run_script("sql-diff", *command, "--seed=1")
             writes = ["--seed=2", "--shapes", "insert", "update", "delete"]
@@ -163,7 +169,7 @@ def run_integration(args: argparse.Namespace) -> bool:
 def run_files(args: argparse.Namespace, names: list[str], attempt: str) -> dict[str, list[str]]:
     """Runs integration files on a new cluster, and returns their diffs from the .result files."""
     diffs = {}
-    with tidb(args.tinykv, attempt, f"--config={args.source}/config.toml") as port:
+    with tidb(args.tinykv, attempt, f"--config={args.source}/config.toml") as (port, _):
         for name in names:
             result = args.source / f"r/{name}.result"
             if not result.exists():
@@ -199,8 +205,8 @@ def run_script(name: str, script: str, *arguments: str) -> bool:
 
 
 @contextlib.contextmanager
-def tidb(tinykv: Path, directory: str, *flags: str) -> Iterator[int]:
-    """Starts TiDB on a new cluster with one store, and yields its SQL port."""
+def tidb(tinykv: Path, directory: str, *flags: str) -> Iterator[tuple[int, str]]:
+    """Starts TiDB on a new cluster with one store, and yields its SQL port and the endpoints."""
     port, status_port = (int(free_address().split(":")[1]) for _ in range(2))
     log = Path(directory, "tidb.log").resolve()
     with Cluster(tinykv, directory, 1, SETTINGS) as cluster:
@@ -215,7 +221,7 @@ def tidb(tinykv: Path, directory: str, *flags: str) -> Iterator[int]:
                 if server.poll() is not None or time.monotonic() > deadline:
                     raise AssertionError(f"TiDB did not start: see {log}")
                 time.sleep(0.2)
-            yield port
+            yield port, cluster.endpoints
 
 
 @contextlib.contextmanager

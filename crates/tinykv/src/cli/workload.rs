@@ -40,7 +40,8 @@ pub(super) struct TopArgs {
 #[command(
     args_conflicts_with_subcommands = true,
     after_long_help = "The list has the 100 oldest holders. A transaction's ID is its start timestamp. A running \
-         client keeps renewing the TTL of its locks."
+         client keeps renewing the TTL of its locks. TiDB lists its sessions' transactions under the \
+         same ID in information_schema.cluster_tidb_trx."
 )]
 pub(super) struct LocksArgs {
     #[command(subcommand)]
@@ -56,6 +57,10 @@ enum LocksAction {
     ///
     /// The transaction's client gets an error when it commits. If the transaction has already
     /// committed, the command commits its remaining locks instead.
+    ///
+    /// The command cannot tell a client that never commits, such as a holder of TiDB's GET_LOCK.
+    /// That client continues as if it held its locks, while another client can take them. End the
+    /// client's session instead, in TiDB with KILL.
     End {
         /// The transaction's start timestamp, from `tinykv locks`.
         transaction: u64,
@@ -70,7 +75,9 @@ enum LocksAction {
 #[command(after_long_help = "Examples:\n  tinykv du          compare user/, order/ and so on\n  \
          tinykv du user/    compare user/1/, user/2/ and so on\n\n\
          The command scans one replica of the keys in the background, so its time grows with their \
-         size. `tinykv regions` shows estimates at once.")]
+         size. `tinykv regions` shows estimates at once.\n\n\
+         The number in TiDB's prefix [table 114 row] is the ID of a table or of a partition. Look it \
+         up in information_schema.tables and information_schema.partitions.")]
 pub(super) struct DuArgs {
     /// Measure only the keys with this prefix.
     #[arg(value_parser = parse_key)]
@@ -112,7 +119,12 @@ pub(super) fn top(global: &Global, args: &TopArgs) -> Result<(), CliError> {
 /// Runs `tinykv locks`.
 pub(super) fn locks(global: &Global, args: &LocksArgs) -> Result<(), CliError> {
     if let Some(LocksAction::End { transaction, yes }) = args.action {
-        confirm(yes, &format!("Roll back transaction {transaction}, unless it has committed?"))?;
+        let question = format!(
+            "A client that never commits, such as a holder of TiDB's GET_LOCK, will not notice that \
+             it has lost its locks. Prefer to end its session, in TiDB with KILL.\n\
+             Roll back transaction {transaction}, unless it has committed?"
+        );
+        confirm(yes, &question)?;
         return block_on(end(global, transaction));
     }
 
