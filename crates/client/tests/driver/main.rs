@@ -253,7 +253,7 @@ async fn store_of_another_cluster_at_a_cached_address_is_avoided() {
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     client.raw().put("a", "1").await.unwrap();
 
-    cluster.set_leader("a", 2);
+    // The client tries store 2, which sends it back to the leader.
     let mismatch = format!("cluster id mismatch [{}]", Code::ClusterMismatch);
     cluster.fail_next(Fault::Text(mismatch));
     client.raw().put("a", "2").await.unwrap();
