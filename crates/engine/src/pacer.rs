@@ -82,6 +82,8 @@ struct State {
     requests: Queue,
     background: Queue,
     hurry_until: Duration,
+    /// Background work that is not urgent starts no operation before this time.
+    pause_until: Duration,
     shortage_until: Duration,
     /// Whether the last operation took as long as a disk does.
     is_slow: bool,
@@ -118,6 +120,7 @@ impl Pacer {
             requests: queue(Depth::REQUESTS),
             background: queue(Depth::BACKGROUND),
             hurry_until: Duration::ZERO,
+            pause_until: Duration::ZERO,
             shortage_until: Duration::ZERO,
             is_slow: false,
         };
@@ -154,16 +157,25 @@ impl Pacer {
         }
 
         let has_few_requests = state.requests.depth.is_unloaded(state.requests.in_flight + 1);
+        let may_pause = class != Class::Request && !is_urgent;
+        let pause = if may_pause { state.pause_until.saturating_sub(now) } else { Duration::ZERO };
         let queue = state.queue(class);
         let count = wanted.min(queue.free_slots(is_urgent)).max(1);
         queue.in_flight += count;
-        queue.statistics.paced += now - arrival;
+        queue.statistics.paced += now - arrival + pause;
         queue.waiting.retain(|thread| thread.id() != current.id());
         if queue.free_slots(false) > 0 {
             queue.wake_first();
         }
 
         let was_unloaded = has_few_requests && queue.depth.is_unloaded(queue.in_flight);
+        drop(state);
+
+        if !pause.is_zero() {
+            #[expect(clippy::disallowed_methods, reason = "no event ends the pause")]
+            thread::sleep(pause);
+            now = self.clock.monotonic();
+        }
         Slots { pacer: self, class, count, start: now, was_unloaded, reads: 0, read_bytes: 0 }
     }
 
@@ -230,6 +242,10 @@ impl Drop for Slots<'_> {
         state.is_slow = is_slow;
         if is_slow && self.class == Class::Request {
             state.shortage_until = now + SHORTAGE;
+        }
+
+        if is_slow && self.class != Class::Request {
+            state.pause_until = now + state.background.depth.avoid_stalls(self.count, latency);
         }
 
         let queue = state.queue(self.class);
