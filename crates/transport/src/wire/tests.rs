@@ -290,7 +290,7 @@ fn strategy_covers_every_variant() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let generated: std::collections::BTreeSet<&str> =
         (0..1000).map(|_| raft_body().new_tree(&mut runner).unwrap().current().name()).collect();
-    assert_eq!(generated.len(), 14);
+    assert_eq!(generated.len(), 15);
 }
 
 /// Encodes and decodes `sent`, and returns true if the first message's entry data is still a slice
