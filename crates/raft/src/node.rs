@@ -189,9 +189,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         // Before the restart, this node may have promised not to vote, and a leader's lease may
         // still depend on that promise. This applies even if the node voted for itself, because
-        // another candidate may have won the election.
+        // another candidate may have won the election. A reset node may have forgotten its term.
+        let is_reset = hard_state.vote == HardState::VOTE_LOST;
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
-            && hard_state.term > config.first_term;
+            && (hard_state.term > config.first_term || is_reset);
 
         let mut node = Node {
             rng,
@@ -221,7 +222,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         };
 
         // No other node can hold a lease in a group with a sole voter, so the promise is void.
-        if has_promised && node.is_sole_voter() {
+        if has_promised && node.is_sole_voter() && !is_reset {
             node.ticks_since_leader = node.config.election_ticks;
         }
         node.reset_election_timeout();

@@ -87,6 +87,12 @@ impl<A> Store<A> {
                  removed";
             return Ok(Err(peer.busy(reason).into()));
         }
+        // An intact replica may lead under a lease that this peer supported before its restart.
+        if peer.node.is_reset() && !self.may_vote(region_id) {
+            return Ok(Err(peer
+                .busy("cannot force leader: a leader may still have a lease")
+                .into()));
+        }
         if let Some(first) = self.target_to_recover_first(&peer.region) {
             let reason = format!(
                 "cannot force leader: region {first} may absorb this region, so recover it first"

@@ -17,7 +17,9 @@ const LAGGING: StoreId = StoreId(3);
 
 /// Returns a cluster of three stores whose engines have flushed the key `old`.
 fn flushed_cluster(seed: u64) -> Cluster {
-    let mut cluster = Cluster::new(seed, 3, 3, config());
+    let mut config = config();
+    config.core.read_mode = raft::ReadMode::Lease { ticks: 7, drift_percent: 0 };
+    let mut cluster = Cluster::new(seed, 3, 3, config);
     must_put(&mut cluster, "old", "v");
     converge(&mut cluster);
     for node in cluster.nodes.values() {
@@ -188,7 +190,13 @@ fn unsafe_recovery_can_choose_a_reset_replica() {
     let epoch = RegionEpoch { conf_ver: 1000, version: 2 };
     let peers = vec![*region.peer_on(RESET).unwrap()];
     let target = Region { epoch, peers, ..region.clone() };
-    cluster.request(RESET, &region, RequestKind::ForceLeader { region: target });
+    let force = || RequestKind::ForceLeader { region: target.clone() };
+    let token = cluster.request(RESET, &region, force());
+    let outcome = format!("{:?}", cluster.outcomes[&token]);
+    assert!(outcome.contains("may still have a lease"), "{outcome}");
+
+    assert_no_leader_is_elected(&mut cluster);
+    cluster.request(RESET, &region, force());
     assert_eq!(must_get(&mut cluster, "old").as_deref(), Some("v"));
 
     cluster.crash(RESET);

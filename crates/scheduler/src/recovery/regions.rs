@@ -320,14 +320,15 @@ impl<'a> Planner<'a> {
             return Err(blocking_stores.into_iter().collect());
         }
 
-        // Choose an intact replica if possible, and then the newest log. A voter wins a tie. The
-        // applied index must not count: it can grow between two plans, and each would force a leader.
+        // Choose an intact replica if possible, and then the newest log. A replica that has kept its
+        // log wins a tie, and then a voter. The applied index must not count: it can grow between two
+        // plans, and each would force a leader.
         let best = found.complete().max_by_key(|(store, replica)| {
             let is_safe = may_keep_only(found.integrities(), [integrity(replica)]);
             let is_voter = members
                 .iter()
                 .any(|peer| peer.id == replica.peer && peer.role != PeerRole::Learner);
-            (is_safe, replica.last, is_voter, std::cmp::Reverse(*store))
+            (is_safe, replica.last, !replica.is_reset, is_voter, std::cmp::Reverse(*store))
         });
         let Some((store, replica)) = best else { return Err(Vec::new()) };
         let others = found.complete().filter(|(other, _)| *other != store);
