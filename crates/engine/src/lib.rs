@@ -219,6 +219,13 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 
+    /// Durably applies a batch of metadata puts, without waiting for earlier writes. A crash may
+    /// therefore keep this batch and lose those. No other method may write the batch's keys.
+    fn write_through(&self, batch: WriteBatch) -> Result<()> {
+        self.write(batch)?;
+        self.sync()
+    }
+
     /// Returns how far writes have become durable, without blocking or doing I/O. A caller can poll
     /// this to wait for the engine's own flushes, instead of forcing one with [`Engine::sync`].
     fn progress(&self) -> Progress;

@@ -158,14 +158,25 @@ impl Core {
             self.compactor.set_load(Load::Busy);
         }
         self.wait_for_compactions()?;
+        self.commit_batch(batch, &mut |_| {})
+    }
 
+    /// Writes and commits a sorted batch. `on_progress` receives the size of each written pair.
+    fn commit_batch(&self, batch: WriteBatch, on_progress: &mut dyn FnMut(u64)) -> Result<()> {
         // Range deletions get the lower sequence number, so that they do not hide the batch's point
         // writes.
         let deletion_seqno = self.files.next_number();
-        self.files.with_sequence(|seqno| self.write_batch(batch, deletion_seqno, seqno))
+        self.files
+            .with_sequence(|seqno| self.write_batch(batch, deletion_seqno, seqno, on_progress))
     }
 
-    fn write_batch(&self, batch: WriteBatch, deletion_seqno: u64, seqno: u64) -> Result<()> {
+    fn write_batch(
+        &self,
+        batch: WriteBatch,
+        deletion_seqno: u64,
+        seqno: u64,
+        on_progress: &mut dyn FnMut(u64),
+    ) -> Result<()> {
         let sst_bytes = 2 * self.files.options.sst_bytes;
         let mut allowance = self.space.admit_flush(&batch);
         let mut ops = batch.into_ops().into_iter().peekable();
@@ -183,6 +194,7 @@ impl Core {
                     Op::Delete(_, key) => Entry::new_tombstone(key, seqno),
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
                 });
+            let entries = entries.inspect(|entry| on_progress(table::entry_bytes(entry)));
             let mut entries = entries.map(|entry| allowance.admit(&self.space, entry));
             let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), &mut entries)?;
             changes.push((cf, deleted, slices));
@@ -293,6 +305,11 @@ impl Engine for Lsm {
     /// family, the range deletions must come first, followed by distinct keys in ascending order.
     fn write(&self, batch: WriteBatch) -> Result<()> {
         self.core.checked_write(|| if batch.is_empty() { Ok(()) } else { self.core.flush(batch) })
+    }
+
+    /// Unlike a flush, this never waits for compactions.
+    fn write_through(&self, batch: WriteBatch) -> Result<()> {
+        self.core.checked_write(|| self.core.commit_batch(batch, &mut |_| {}))
     }
 
     fn sync(&self) -> Result<()> {

@@ -26,6 +26,7 @@ mod window;
 
 use std::{
     borrow::Cow,
+    collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
     sync::{
@@ -99,6 +100,9 @@ struct Core {
     /// held while draining the buffer and while replacing the backing engine snapshot, so that
     /// these operations never overlap.
     lock_keys: Mutex<LockKeys>,
+    /// Held during [`Engine::write_through`], so that the buffer and the backing engine agree on
+    /// the order of such writes.
+    writing_through: Mutex<()>,
     published: ArcSwapOption<View>,
     /// A copy of the writer's state for [`Core::inspect`], while a large batch holds the lock.
     writer_copy: ArcSwapOption<Writer>,
@@ -237,6 +241,7 @@ impl WriteBuffer {
             rows,
             shared: Arc::new(Shared { writer: Mutex::new(writer), condvar: Condvar::new() }),
             lock_keys,
+            writing_through: Mutex::default(),
             published: ArcSwapOption::from_pointee(view),
             writer_copy: ArcSwapOption::empty(),
             last_written: AtomicU64::new(0),
@@ -461,6 +466,47 @@ impl Core {
         Ok((generation, in_base_flags))
     }
 
+    /// Implements [`Engine::write_through`].
+    fn write_through(&self, batch: &WriteBatch) -> Result<()> {
+        const META: ColumnFamily = ColumnFamily::Meta;
+        self.check_poison()?;
+        batch.check()?;
+
+        let put = |op| match op {
+            &Op::Put(META, ref key, ref value) => (owned(key), owned(value)),
+            _ => panic!("only metadata puts can be written through"),
+        };
+        let pairs: BTreeMap<Bytes, Bytes> = batch.ops().iter().map(put).collect();
+        let mut sorted = WriteBatch::new();
+        for (key, value) in &pairs {
+            sorted.put(META, key.clone(), value.clone());
+        }
+
+        let _guard = self.writing_through.lock().expect("write-through lock poisoned");
+        self.engine.write_through(sorted)?;
+
+        // Only a drain could replace the snapshot of the backing engine, so readers need a copy.
+        let mut writer = self.writer();
+        writer.number += 1;
+        let number = writer.number;
+        for (key, value) in pairs {
+            self.rows.write(META, &key, number, Some(&value));
+            writer.newest.changes[META].insert_with(
+                &key,
+                || key.clone(),
+                |_| Change::Durable(value),
+            );
+        }
+        self.last_written.store(number, Ordering::Release);
+        self.publish(&writer);
+
+        // The batch must not make a fully durable engine look as if it needed a sync.
+        let follows_durable = |durable| (durable + 1 == number).then_some(number);
+        let _ =
+            self.last_durable.fetch_update(Ordering::Release, Ordering::Acquire, follows_durable);
+        Ok(())
+    }
+
     /// Bulk-loads pairs directly into the backing engine.
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         // Drain the buffer first, because an older buffered deletion would hide a loaded pair.
@@ -597,6 +643,10 @@ impl Engine for WriteBuffer {
 
     fn sync(&self) -> Result<()> {
         self.core.wait_for_space(|| self.core.persist(|engine| engine.sync()))
+    }
+
+    fn write_through(&self, batch: WriteBatch) -> Result<()> {
+        self.core.wait_for_space(|| self.core.write_through(&batch))
     }
 
     fn progress(&self) -> Progress {

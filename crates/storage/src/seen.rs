@@ -5,7 +5,9 @@
 //! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
 //! persists a TSO timestamp periodically. No timestamp that the store sees exceeds the last
 //! persisted timestamp by more than [`UNPERSISTED_MAX`], unless the store has persisted an extended
-//! bound because its disk is slow, it is overloaded, or it cannot reach the scheduler.
+//! bound because its disk is slow or it cannot reach the scheduler.
+//!
+//! Both records bypass the write buffer, so no request waits for a flush on their behalf.
 
 use std::time::Duration;
 
@@ -83,15 +85,17 @@ fn load_bound(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
     Ok(bound_after_crash(load_persisted_ts(snapshot)?).max(extended.unwrap_or(TimeStamp::ZERO)))
 }
 
-/// Writes and returns a bound far above `ts`. The next fsync makes it durable.
-pub(crate) fn extend_bound(engine: &dyn Engine, ts: TimeStamp) -> Result<TimeStamp> {
+/// Adds a bound far above `ts` to `batch`, and returns that bound.
+pub(crate) fn put_extended_bound(
+    batch: &mut WriteBatch,
+    engine: &dyn Engine,
+    ts: TimeStamp,
+) -> Result<TimeStamp> {
     // An earlier bound may stem from a request that was ahead of the TSO.
     let bound = TimeStamp(ts.0.saturating_add(EXTENSION_MS << LOGICAL_BITS));
     let bound = bound.max(load_bound(&*engine.snapshot()?)?);
 
-    let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Meta, meta_key(RegionId(0), EXTENDED_BOUND), encode(bound));
-    engine.write(batch)?;
     Ok(bound)
 }
 
@@ -105,12 +109,9 @@ pub(crate) fn bound_after_crash(persisted: TimeStamp) -> TimeStamp {
     }
 }
 
-/// Persists `ts` as a timestamp that the store has seen, and fsyncs it.
-pub(crate) fn persist_ts(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
-    let mut batch = WriteBatch::new();
+/// Adds `ts` to `batch` as a timestamp that the store has seen.
+pub(crate) fn put_ts(batch: &mut WriteBatch, ts: TimeStamp) {
     batch.put(ColumnFamily::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
-    engine.write(batch)?;
-    Ok(engine.sync()?)
 }
 
 fn encode(ts: TimeStamp) -> Vec<u8> {
@@ -152,13 +153,16 @@ mod tests {
             "the bound should be zero if no timestamp was persisted"
         );
         let seen = TimeStamp::compose(1_000_000, 7);
-        persist_ts(&engine, seen).unwrap();
+        let mut batch = WriteBatch::new();
+        put_ts(&mut batch, seen);
+        engine.write_through(batch).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));
         assert_eq!(load_persisted_ts(&*engine.snapshot().unwrap()).unwrap(), seen);
         assert_eq!(bound_after_crash(seen), TimeStamp::compose(1_060_000, 7));
 
-        extend_bound(&engine, seen).unwrap();
-        persist_ts(&engine, seen).unwrap();
+        let mut batch = WriteBatch::new();
+        put_extended_bound(&mut batch, &engine, seen).unwrap();
+        engine.write_through(batch).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));
         assert_eq!(bound_before_start(&engine).unwrap(), TimeStamp::compose(1_300_000, 7));
     }

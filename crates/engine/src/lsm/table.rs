@@ -24,6 +24,11 @@ use crate::{ColumnFamily, Direction, Error, Result, Visitor, may_wait, pacer::Cl
 /// A key with its sequence number, and its value or tombstone.
 pub(super) type Entry = lsm_tree::InternalValue;
 
+/// Returns the size of an entry's key and value.
+pub(super) fn entry_bytes(entry: &Entry) -> u64 {
+    (entry.key.user_key.len() + entry.value.len()) as u64
+}
+
 /// The facts about an SST that a manifest records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableRecord {

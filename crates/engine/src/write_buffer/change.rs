@@ -24,6 +24,9 @@ pub(super) enum Change {
     New(Bytes),
     /// The key was written, and may also exist in the underlying snapshot.
     Put(Bytes),
+    /// The key was written through to the backing engine. A drain skips it, because the backing
+    /// engine may have a newer value by then.
+    Durable(Bytes),
     /// The key was deleted.
     Removed,
 }
@@ -36,7 +39,7 @@ impl Change {
     /// Returns the key's new value, or `None` if it was deleted.
     pub(super) fn value(&self) -> Option<&Bytes> {
         match self {
-            Change::New(value) | Change::Put(value) => Some(value),
+            Change::New(value) | Change::Put(value) | Change::Durable(value) => Some(value),
             Change::Removed => None,
         }
     }

@@ -312,9 +312,12 @@ pub(super) fn batch_of(layer: &Layer) -> WriteBatch {
         let mut cursor = Cursor::new(&layer.changes[cf], &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
-            match change.value() {
-                Some(value) => batch.put(cf, key.clone(), value.clone()),
-                None => batch.delete(cf, key.clone()),
+            match change {
+                Change::New(value) | Change::Put(value) => {
+                    batch.put(cf, key.clone(), value.clone())
+                }
+                Change::Removed => batch.delete(cf, key.clone()),
+                Change::Durable(_) => {}
             }
             cursor.next();
         }

@@ -40,6 +40,35 @@ fn last(engine: &dyn Engine) -> u64 {
 }
 
 #[test]
+fn write_through_overtakes_a_drain_and_survives_it() {
+    let backing = MemoryEngine::with_journal();
+    let engine = buffered(&backing, 1 << 20);
+    let write_through = |value: &'static str| {
+        let mut batch = WriteBatch::new();
+        batch.put(ColumnFamily::Meta, "bound", value);
+        engine.write_through(batch).unwrap();
+    };
+    let bound = |engine: &dyn Engine| {
+        engine.snapshot().unwrap().get(ColumnFamily::Meta, b"bound").unwrap().unwrap()
+    };
+
+    write_through("old");
+    assert_eq!(engine.progress().durable, engine.progress().written);
+    assert_eq!(bound(&engine), "old");
+    put(&engine, 1).unwrap();
+
+    let mut drain = engine.core.lock_keys().unwrap();
+    engine.core.freeze(&mut drain).unwrap();
+    write_through("new");
+    assert_eq!((last(&backing), bound(&engine)), (0, "new".into()));
+    assert!(engine.progress().durable < engine.progress().written);
+
+    engine.core.write_frozen(&mut drain).unwrap();
+    assert_eq!((last(&backing), bound(&backing)), (1, "new".into()));
+    assert_eq!(bound(&backing.crash(&mut Rng::new(1))), "new");
+}
+
+#[test]
 fn write_to_full_buffer_counts_as_stall() {
     let engine = buffered(&MemoryEngine::new(), 1);
     let drain_guard = engine.core.lock_keys();

@@ -2,6 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use engine::WriteBatch;
 use types::{Seen, TimeStamp};
 
 use super::Storage;
@@ -36,7 +37,7 @@ impl Storage {
     ///
     /// From [`types::FeatureLevel::SEEN_TIMESTAMPS`], call this method every
     /// [`PERSIST_INTERVAL`](crate::PERSIST_INTERVAL) with the result of
-    /// [`ts_to_resolve`](Storage::ts_to_resolve). The method fsyncs the engine on the calling
+    /// [`ts_to_resolve`](Storage::ts_to_resolve). The method writes to disk on the calling
     /// thread.
     ///
     /// On a full disk, the method only logs a warning, so that reads do not wait for space.
@@ -45,24 +46,6 @@ impl Storage {
     ///
     /// Returns an error if the engine fails.
     pub fn persist_seen(&self, ts: TimeStamp) -> Result<()> {
-        let is_disk_slow = self.inner().executor().ts_limit.is_disk_slow.load(Ordering::Relaxed);
-        self.persist_bound(ts, is_disk_slow)
-    }
-
-    /// Like [`persist_seen`](Storage::persist_seen), but reserves timestamps for several minutes.
-    /// Further calls do no I/O while that reservation lasts.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the engine fails.
-    pub fn reserve_seen(&self, ts: TimeStamp) -> Result<()> {
-        if self.inner().executor().ts_limit.persisted_bound() >= seen::bound_after_crash(ts) {
-            return Ok(());
-        }
-        self.persist_bound(ts, true)
-    }
-
-    fn persist_bound(&self, ts: TimeStamp, is_extended: bool) -> Result<()> {
         let engine = self.inner().replicated().engine();
         if !self.has_space_to_persist() {
             self.warn_ts_not_persisted(
@@ -72,9 +55,15 @@ impl Storage {
         }
 
         let limit = &self.inner().executor().ts_limit;
-        let bound =
-            if is_extended { seen::extend_bound(engine, ts)? } else { seen::bound_after_crash(ts) };
-        seen::persist_ts(engine, ts)?;
+        let mut batch = WriteBatch::new();
+        seen::put_ts(&mut batch, ts);
+        let bound = if limit.is_disk_slow.load(Ordering::Relaxed) {
+            seen::put_extended_bound(&mut batch, engine, ts)?
+        } else {
+            seen::bound_after_crash(ts)
+        };
+
+        engine.write_through(batch)?;
         limit.raise_persisted_bound(bound);
         Ok(())
     }
@@ -83,8 +72,9 @@ impl Storage {
     /// timestamp that it has not allocated as proof that its log is stale.
     pub(super) fn persist_extended_bound(&self, ts: TimeStamp) -> Result<()> {
         let engine = self.inner().replicated().engine();
-        let bound = seen::extend_bound(engine, ts)?;
-        engine.sync()?;
+        let mut batch = WriteBatch::new();
+        let bound = seen::put_extended_bound(&mut batch, engine, ts)?;
+        engine.write_through(batch)?;
         self.inner().executor().ts_limit.raise_persisted_bound(bound);
         Ok(())
     }

@@ -119,14 +119,13 @@ impl TimestampOracle for FakeTso {
 }
 
 #[test]
-fn reserved_timestamps_survive_crash_with_few_writes() {
+fn slow_disk_reserves_timestamps_for_longer() {
     let engine = MemoryEngine::with_journal();
     let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), StorageOptions::default());
     let at = |seconds: u64| TimeStamp::compose(1000 * seconds, 0);
-    for (now, persisted) in [(1000, 1000), (1020, 1000), (1240, 1000), (1260, 1260), (1400, 1260)] {
-        store.storage.reserve_seen(at(now)).unwrap();
-        assert_eq!(store.storage.seen().unwrap().timestamp, at(persisted));
-    }
+    store.storage.set_fsync_latency(types::health::WIDE_BOUND_FSYNC);
+    store.storage.persist_seen(at(1260)).unwrap();
+    assert_eq!(store.storage.seen().unwrap().timestamp, at(1260));
 
     let disk = store.disk.clone();
     let clock = store.clock.clone();

@@ -30,11 +30,7 @@ pub(crate) async fn run(
 
         let Some(ts) = admission.activity().ts_to_persist(&storage).await else { continue };
         let recorder = storage.clone();
-
-        // Persisting flushes the write buffer, which can push a store back into overload.
-        let is_recovering = admission.is_recovering();
-        let persist = if is_recovering { Storage::reserve_seen } else { Storage::persist_seen };
-        let persist = move || persist(&recorder, ts).map_err(start_error::from_storage);
+        let persist = move || recorder.persist_seen(ts).map_err(start_error::from_storage);
         match blocking(persist).await {
             Ok(()) => admission.activity().on_persisted(),
             Err(error) => tracing::warn!(%error, "failed to persist the latest seen timestamp"),

@@ -40,6 +40,8 @@ pub(super) struct Model {
     content: BTreeMap<Key, Bytes>,
     /// The batches that the engine has not reported as durable, with their sequence numbers.
     pending: VecDeque<(u64, Undo)>,
+    /// The pairs of failed writes that bypassed the order of batches. A crash may keep them.
+    in_doubt: Vec<(Key, Bytes)>,
     /// The puts of each stage that may exist, by name.
     pub(super) stages: BTreeMap<String, Vec<Op>>,
 }
@@ -62,6 +64,19 @@ impl Model {
         self.pending.push_back((number, undo));
     }
 
+    /// Applies the puts of [`Engine::write_through`], which no crash may undo once it has succeeded.
+    pub(super) fn write_through(&mut self, ops: Vec<Op>, has_succeeded: bool) {
+        for op in ops {
+            let Op::Put(cf, key, value) = op else { panic!("only puts can be written through") };
+            if has_succeeded {
+                self.in_doubt.retain(|((_, doubted), _)| *doubted != key);
+                self.content.insert((cf, key), value);
+            } else {
+                self.in_doubt.push(((cf, key), value));
+            }
+        }
+    }
+
     /// Records that all batches up to the sequence number `durable` must survive a crash.
     pub(super) fn on_durable(&mut self, durable: u64) {
         while self.pending.pop_front_if(|(number, _)| *number <= durable).is_some() {}
@@ -76,6 +91,9 @@ impl Model {
     /// Checks that a recovered engine holds a prefix of the batches, including the durable ones.
     /// The recovered state counts as durable, because the store truncates its log accordingly.
     pub(super) fn on_recovered(&mut self, found: &Content) -> Verdict {
+        let in_doubt = std::mem::take(&mut self.in_doubt).into_iter();
+        self.content.extend(in_doubt.filter(|(key, value)| found.pairs.get(key) == Some(value)));
+
         let mut differences = self.differences(found);
         while let Some(key) = differences.first() {
             let Some((_, undo)) = self.pending.pop_back() else {

@@ -52,6 +52,13 @@ impl Engine for Recorder {
         self.record_write(batch.ops().to_vec(), self.engine.write(batch))
     }
 
+    fn write_through(&self, batch: WriteBatch) -> Result<()> {
+        let ops = batch.ops().to_vec();
+        let result = self.engine.write_through(batch);
+        self.model.lock().write_through(ops, result.is_ok());
+        result
+    }
+
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
         let ops = vec![Op::DeleteRange(cf, range.clone())];
         self.record_write(ops, self.engine.delete_range(cf, range))
