@@ -50,6 +50,10 @@ pub struct Maintenance {
     pub durable: Ticket,
 }
 
+/// A rewrite step ends after this many reads from disk. The log's next fsync waits for the step, and
+/// a leader steps down if that takes an election timeout.
+const REWRITE_MISSES_MAX: usize = 8;
+
 /// The pool of spares: full-size files with arbitrary contents, ready to become segments.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
@@ -377,10 +381,18 @@ impl RaftLogWriter {
         };
         let new_key = is_stale.then_some(&self.shared.options.keyring);
         let mut read = Vec::with_capacity(selected.len());
+        let mut misses = 0;
         for (region, entries) in selected {
-            let entries =
-                entries.into_iter().map(|entry| read_entry(&file, region, entry, new_key));
-            read.push((region, entries.collect::<disk::Result<Vec<Rewrite>>>()?));
+            let mut rewrites = Vec::new();
+            for entry in entries {
+                if misses == REWRITE_MISSES_MAX {
+                    break;
+                }
+                let (rewrite, has_missed) = read_entry(&file, region, entry, new_key)?;
+                misses += usize::from(has_missed);
+                rewrites.push(rewrite);
+            }
+            read.push((region, rewrites));
         }
 
         // Drop this file handle. An extra handle would count as a reader and prevent the segment
@@ -468,15 +480,16 @@ fn select_live_entries(
     selected
 }
 
-/// Reads an entry for a rewrite. With `new_key`, also encrypts it with the newest key.
+/// Reads an entry for a rewrite. With `new_key`, also encrypts it with the newest key. Also returns
+/// whether the read has missed the page cache.
 fn read_entry(
     file: &SegmentFile,
     region: u64,
     (index, location): (u64, Location),
     new_key: Option<&Keyring>,
-) -> disk::Result<Rewrite> {
+) -> disk::Result<(Rewrite, bool)> {
     let mut bytes = vec![0; BLOB_ENTRY_BYTES + location.len as usize];
-    file.read(&mut bytes, u64::from(location.offset))?;
+    let has_missed = file.read_noting_miss(&mut bytes, u64::from(location.offset))?;
     let data = Bytes::from(bytes);
     let kind = data[0];
     let mut entry =
@@ -490,7 +503,7 @@ fn read_entry(
         }
         None => StoredEntry { kind, data: entry.data, crc: location.crc },
     };
-    Ok(Rewrite { index, location, stored })
+    Ok((Rewrite { index, location, stored }, has_missed))
 }
 
 fn remove(shared: &Shared, path: &Path) -> disk::Result<()> {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use disk::{Error, is_disk_full};
-use runtime::{File, Fs};
+use runtime::{File, Fs, fs::Cached};
 use rustc_hash::FxHashMap;
 
 /// A segment's sequence number, counted from when the log was opened.
@@ -70,6 +70,14 @@ impl SegmentFile {
     pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> disk::Result<()> {
         let read = self.file.read_exact_at(bytes, offset);
         read.map_err(|error| io_error("read of a raft log file", &self.path, error))
+    }
+
+    /// Like [`read`](SegmentFile::read). Returns true if the page cache is known to lack the bytes.
+    pub(crate) fn read_noting_miss(&self, bytes: &mut [u8], offset: u64) -> disk::Result<bool> {
+        match self.file.read_cached(bytes, offset) {
+            Cached::Hit => Ok(false),
+            cached => self.read(bytes, offset).map(|()| cached == Cached::Miss),
+        }
     }
 
     pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> disk::Result<()> {

@@ -11,7 +11,11 @@ use std::{
 };
 
 use raft_log::{LogBatch, RaftLog};
-use runtime::{File, Fs, fs::FileLock, sim::SimFs};
+use runtime::{
+    File, Fs,
+    fs::{Cached, FileLock},
+    sim::SimFs,
+};
 use types::{Bytes, sync::Mutex};
 
 use crate::model::{Model, Op, batch, dir, entries, open, small};
@@ -107,6 +111,10 @@ impl File for HookedFile {
         Ok(())
     }
 
+    fn read_cached(&self, _: &mut [u8], _: u64) -> Cached {
+        Cached::Miss
+    }
+
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.inner.write_all_at(bytes, offset)
     }
@@ -146,6 +154,32 @@ fn changes_during_rewrite_are_preserved() {
             rewrite(point, &ops);
         }
     }
+}
+
+#[test]
+fn rewrite_step_ends_after_a_few_disk_reads() {
+    let fs = Arc::new(HookedFs { inner: SimFs::new(), hook_slot: HookSlot::default() });
+    let options = raft_log::Options { segment_bytes: 256 << 10, ..Default::default() };
+    let (log, mut writer) = RaftLog::open(fs, dir(), &options).unwrap();
+
+    // Only these small entries stay live in the first segment.
+    log.append(batch(&[Op::Append { region: 1, entries: entries(1, 1, &["v"; 32]) }])).unwrap();
+    for index in 1..=600 {
+        let mut batch = LogBatch::new();
+        batch.append(9, entries(1, index, &[&"x".repeat(1000)])).compact_to(9, index);
+        log.append(batch).unwrap();
+        writer.sync().unwrap();
+    }
+
+    let model = Model::from_log(&log).unwrap();
+    let mut steps = 0;
+    crate::repeat_while(|| {
+        let before = log.statistics().rewritten_bytes;
+        let has_more = writer.maintain(1 << 20).unwrap().more;
+        steps += usize::from(log.statistics().rewritten_bytes > before);
+        has_more
+    });
+    assert_eq!((steps, Model::from_log(&log).unwrap()), (4, model));
 }
 
 /// Fills a log until maintenance rewrites region 1, and appends `ops` at the given `point` of the
