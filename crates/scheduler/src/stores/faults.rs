@@ -18,6 +18,9 @@ use super::{
 /// A disk is slow only if its median fsync takes this many times as long as that of the median store.
 const SLOW_FACTOR: u32 = 5;
 
+/// From this many written bytes per second, a store's own load may explain its fsync latency.
+const LOADED_BYTES_MIN: f64 = 256.0 * 1024.0;
+
 /// An abnormal state of a running store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -157,7 +160,8 @@ impl<'a> Health<'a> {
     /// Returns a store's symptoms after its heartbeat with `report`.
     pub(crate) fn diagnose(&self, known: &KnownStore, report: &HealthReport) -> Symptoms {
         let old = &known.symptoms;
-        let is_slow = report.is_disk_hung() || report.disk_latency >= self.slow_latency();
+        let is_slow =
+            report.is_disk_hung() || report.disk_latency >= self.slow_latency_of(known.store.id);
         let is_far = self.is_far(known.store.id);
         let has_risen = report.network.is_some_and(|latency| latency.has_risen());
 
@@ -178,7 +182,25 @@ impl<'a> Health<'a> {
     /// Returns the fsync latency from which a disk is slow. Stores that report no latency, such as
     /// those of older versions, are no basis for a comparison.
     pub(crate) fn slow_latency(&self) -> Duration {
-        let latencies = self.serving_stores().filter_map(|id| Some(self.report(id)?.disk_latency));
+        self.slow_latency_among(self.serving_stores())
+    }
+
+    /// Returns the latency from which the disk of store `id` is slow. A loaded store is not compared
+    /// with nearly idle ones, whose disks would slow down under its load too.
+    pub(crate) fn slow_latency_of(&self, id: StoreId) -> Duration {
+        let load = |id| {
+            let stats = self.store(id).and_then(|known| known.stats.as_ref());
+            stats.map_or(0.0, |it| it.bytes_written as f64 / it.interval.as_secs_f64().max(1.0))
+        };
+        let own = load(id);
+        let is_comparable = |other: &StoreId| {
+            own < LOADED_BYTES_MIN || load(*other) * f64::from(SLOW_FACTOR) >= own
+        };
+        self.slow_latency_among(self.serving_stores().filter(is_comparable))
+    }
+
+    fn slow_latency_among(&self, stores: impl Iterator<Item = StoreId>) -> Duration {
+        let latencies = stores.filter_map(|id| Some(self.report(id)?.disk_latency));
         let mut latencies: Vec<Duration> = latencies.filter(|latency| !latency.is_zero()).collect();
         latencies.sort_unstable();
 

@@ -30,8 +30,6 @@ impl Health<'_> {
             return problems;
         }
 
-        // A disk that is also slow relative to the others has a fault instead.
-        let slow = HARMFUL_FSYNC..self.slow_latency();
         for (&id, known) in self.stores {
             if known.store.state == StoreState::Tombstone {
                 continue;
@@ -49,7 +47,10 @@ impl Health<'_> {
                 }
                 None => vec![Problem::new(ProblemKind::NoProber)],
             };
-            if slow.contains(&stats.health.disk_latency) {
+
+            // A disk that is also slow relative to the others has a fault instead.
+            let latency = stats.health.disk_latency;
+            if latency >= HARMFUL_FSYNC && latency < self.slow_latency_of(id) {
                 found.push(Problem::new(ProblemKind::SlowDisk));
             }
             problems.extend(found.into_iter().map(|problem| (Some(id), problem)));

@@ -152,6 +152,21 @@ fn spikes_and_shared_slowness_are_no_faults() {
 }
 
 #[test]
+fn idle_stores_are_no_yardstick_for_saturated_ones() {
+    let mut cluster = cluster(7, &["1* 2 3", "1 2* 3", "1 2 3*"]);
+    for store in 1..=3 {
+        cluster.set_latency(store, 150);
+        cluster.stats(store).bytes_written = 100 * MIB;
+    }
+    cluster.pass(60);
+    assert_eq!(cluster.faults(2), []);
+
+    cluster.set_latency(2, 900);
+    cluster.pass(31);
+    assert_eq!(cluster.faults(2), [Fault::DiskSlow, Fault::Evicted]);
+}
+
+#[test]
 fn sites_that_are_all_far_apart_are_not_sick() {
     let mut cluster = three_stores();
     for latencies in [[300, 300, 300], [100, 400, 100], [0, 100, 0]] {
