@@ -22,8 +22,13 @@ fn open_engine(fs: &SimFs) -> Arc<dyn Engine> {
 
 /// Cuts the power of a store whose engine is on `fs`, and reopens the store.
 fn restart(store: &Store, fs: &SimFs) -> Store {
+    reopen(store, &fs.crash(&mut Rng::new(1)))
+}
+
+/// Opens a store with the crashed log of `store`, and the engine on `fs`.
+fn reopen(store: &Store, fs: &SimFs) -> Store {
     let rng = &mut Rng::new(1);
-    let engine = open_engine(&fs.crash(rng));
+    let engine = open_engine(fs);
     let store =
         Store::open(engine, store.disk.crash(rng), store.clock.clone(), StorageOptions::default());
     store.release_and_wait(store.storage.local_barrier()).unwrap();
@@ -102,6 +107,10 @@ fn gc_and_range_destruction_work_on_an_almost_full_disk() {
     commit(&store, 10);
     commit(&store, 20);
     store.engine.flush().unwrap();
+
+    // A new store syncs its engine once in the background, which would race with the checks below.
+    let fs = fs.crash(&mut Rng::new(1));
+    let store = reopen(&store, &fs);
 
     // Checkpoints skip the marks and the flush, which would have to wait for space.
     store.set_disk_space(DiskSpace::Low);
