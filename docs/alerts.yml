@@ -144,6 +144,12 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "The p99 Raft log write latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}" }
+      - alert: TinykvCompactionsFallBehind
+        # Writes at the disk's limit hold the debt near 1.
+        expr: tinykv_engine_compaction_debt > 3
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Compactions on {{ $labels.instance }} fall behind although its writes are limited" }
       - alert: TinykvWritesStall
         expr: histogram_quantile(0.99, rate(tikv_raftstore_apply_log_duration_seconds_bucket[5m])) > 1
         for: 5m

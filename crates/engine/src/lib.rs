@@ -198,9 +198,15 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Applies a batch. On return, the batch is visible to new snapshots but is not yet durable.
     fn write(&self, batch: WriteBatch) -> Result<()>;
 
-    /// Returns true if a write of `bytes` bytes would now wait or be delayed. This does no I/O.
+    /// Returns true if a write of `bytes` bytes would now wait. This does no I/O.
     fn would_block(&self, bytes: usize) -> bool {
         self.inner().is_some_and(|inner| inner.would_block(bytes))
+    }
+
+    /// Returns how fast the caller should write, so that no write has to wait. This does no I/O.
+    /// Only the default engine sets a limit.
+    fn write_rate(&self) -> WriteRate {
+        self.inner().map_or_else(WriteRate::default, |inner| inner.write_rate())
     }
 
     /// Makes all current and future calls fail with [`Error::DiskFull`] instead of waiting for disk
@@ -564,6 +570,24 @@ impl Progress {
     /// The progress of an engine that does not track it. The last batch is never durable, so the
     /// caller has to use [`Engine::sync`].
     pub const UNKNOWN: Progress = Progress { written: 1, durable: 0 };
+}
+
+/// How fast an engine can accept writes. The rates are in bytes per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WriteRate {
+    /// The rate that writers should not exceed now, if flushes or compactions are behind.
+    pub limit: Option<u64>,
+    /// The estimated rate that compactions can follow for good, once they have been measured.
+    pub capacity: Option<u64>,
+    /// The recent speed of the disk. It does not depend on the amount of data, so stores can compare it.
+    pub disk_speed: Option<u64>,
+    /// The work that compactions owe. Writers at the limit hold it near 100.
+    pub debt_percent: u64,
+    /// Whether the engine flushes often by itself, so that an optional sync should wait for that.
+    pub is_busy: bool,
+    /// The estimated time until a slow flush ends.
+    flush_time_left: Option<Duration>,
 }
 
 /// The result of one [`Engine::scrub`] call.

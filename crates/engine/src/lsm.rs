@@ -22,6 +22,7 @@ mod manifest;
 mod merge;
 mod metadata;
 mod planner;
+mod rate;
 mod run;
 mod runs;
 mod scrub;
@@ -58,6 +59,7 @@ use self::{
     damage::Damage,
     files::Files,
     planner::Load,
+    rate::Chunk,
     runs::Runs,
     snapshot::LsmSnapshot,
     space::{Allowance, Purpose, Space},
@@ -73,7 +75,7 @@ pub(crate) use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Format, Listener, Op, Options, Pairs, PerCf, Poison, Progress,
-    Result, Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch,
+    Result, Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch, WriteRate,
     middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
     open::Environment,
     write_buffer::CHANGE_OVERHEAD,
@@ -154,11 +156,24 @@ impl Core {
     fn flush(&self, batch: WriteBatch) -> Result<()> {
         let options = &self.files.options;
         let buffered_bytes = (batch.bytes() + batch.len() * CHANGE_OVERHEAD) as u64;
+        self.compactor.record(|meter, now, load| {
+            meter.start_flush(now, batch.bytes() as u64, buffered_bytes, load)
+        });
         if buffered_bytes >= options.memtable_bytes / 2 {
             self.compactor.set_load(Load::Busy);
         }
-        self.wait_for_compactions()?;
-        self.commit_batch(batch, &mut |_| {})
+
+        let mut chunk = Chunk::default();
+        let mut on_progress = |bytes| {
+            if let Some(bytes) = chunk.add(bytes) {
+                self.compactor.record(|meter, _, _| meter.on_flushed(bytes));
+            }
+        };
+        let flushed =
+            self.wait_at_run_limit().and_then(|()| self.commit_batch(batch, &mut on_progress));
+        self.compactor.record(|meter, now, _| meter.finish_flush(now));
+        self.measure_debt(&ColumnFamily::ALL);
+        flushed
     }
 
     /// Writes and commits a sorted batch. `on_progress` receives the size of each written pair.
@@ -196,7 +211,7 @@ impl Core {
                 });
             let entries = entries.inspect(|entry| on_progress(table::entry_bytes(entry)));
             let mut entries = entries.map(|entry| allowance.admit(&self.space, entry));
-            let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), &mut entries)?;
+            let slices = write_tables(&self.files, Output::flushed(cf, sst_bytes), &mut entries)?;
             changes.push((cf, deleted, slices));
         }
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
@@ -219,7 +234,7 @@ impl Core {
     /// Writes sorted pairs to SSTs and commits them.
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         self.compactor.set_load(Load::Busy);
-        self.wait_for_compactions()?;
+        self.wait_at_run_limit()?;
 
         let output = Output::loaded(cf, self.files.options.sst_bytes);
         self.files.with_sequence(|seqno| {
@@ -230,7 +245,9 @@ impl Core {
             self.commit(|version, conflicts| {
                 self.add_tables(&mut version[cf as usize], &mut conflicts[cf as usize], slices)
             })
-        })
+        })?;
+        self.measure_debt(&[cf]);
+        Ok(())
     }
 }
 
@@ -310,6 +327,10 @@ impl Engine for Lsm {
     /// Unlike a flush, this never waits for compactions.
     fn write_through(&self, batch: WriteBatch) -> Result<()> {
         self.core.checked_write(|| self.core.commit_batch(batch, &mut |_| {}))
+    }
+
+    fn write_rate(&self) -> WriteRate {
+        self.core.compactor.write_rate()
     }
 
     fn sync(&self) -> Result<()> {

@@ -55,6 +55,9 @@ pub struct Options {
     pub row_cache_bytes: u64,
     /// The memory for SST indexes, filters and summaries. Only the default engine uses this option.
     pub index_bytes: u64,
+    /// The memory that the page cache can probably give to SSTs. Only the default engine uses this
+    /// option. It keeps new SSTs cached while all of them fit.
+    pub page_cache_bytes: u64,
     /// The size at which a memtable is flushed. The default engine's only memtable is its write
     /// buffer, which may use up to twice this much memory. RocksDB has a few memtables per column
     /// family.
@@ -94,6 +97,7 @@ impl Default for Options {
             cache_bytes: 128 << 20,
             row_cache_bytes: 64 << 20,
             index_bytes: 128 << 20,
+            page_cache_bytes: 0,
             memtable_bytes: 32 << 20,
             sst_bytes: 64 << 20,
             block_bytes: 4 << 10,

@@ -32,9 +32,6 @@ const DISK_LATENCY_MIN: Duration = Duration::from_micros(100);
 /// An operation starts without a free slot after this long, so that one hung file cannot stop all I/O.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long [`Pacer::hurry`] lasts.
-const HURRY: Duration = Duration::from_millis(300);
-
 /// The store counts as short of page cache for this long after a request has read from disk.
 const SHORTAGE: Duration = Duration::from_secs(10);
 
@@ -43,7 +40,9 @@ const SHORTAGE: Duration = Duration::from_secs(10);
 pub(crate) enum Class {
     /// A client waits for it.
     Request,
-    /// A flush or a compaction.
+    /// A flush. It goes before other background work, because writers soon wait for it.
+    Flush,
+    /// A compaction.
     Compaction,
     /// A snapshot, a backup, GC or a check.
     Background,
@@ -81,9 +80,10 @@ pub struct Pacer {
 struct State {
     requests: Queue,
     background: Queue,
-    hurry_until: Duration,
-    /// Background work that is not urgent starts no operation before this time.
+    /// Background work starts no operation before this time.
     pause_until: Duration,
+    /// Whether a flush is running or compactions are in debt. A pause would then delay writers.
+    has_backlog: bool,
     shortage_until: Duration,
     /// Whether the last operation took as long as a disk does.
     is_slow: bool,
@@ -119,8 +119,8 @@ impl Pacer {
         let state = State {
             requests: queue(Depth::REQUESTS),
             background: queue(Depth::BACKGROUND),
-            hurry_until: Duration::ZERO,
             pause_until: Duration::ZERO,
+            has_backlog: false,
             shortage_until: Duration::ZERO,
             is_slow: false,
         };
@@ -144,12 +144,11 @@ impl Pacer {
         let arrival = self.clock.monotonic();
         let current = thread::current();
         let mut state = self.state.lock();
-        let is_urgent = class == Class::Compaction && arrival < state.hurry_until;
         let waiting = &mut state.queue(class).waiting;
-        waiting.insert(if is_urgent { 0 } else { waiting.len() }, current.clone());
+        waiting.insert(if class == Class::Flush { 0 } else { waiting.len() }, current.clone());
 
         let mut now = arrival;
-        while now < arrival + WAIT_MAX && !state.queue(class).is_turn_of(&current, is_urgent) {
+        while now < arrival + WAIT_MAX && !state.queue(class).is_turn_of(&current) {
             drop(state);
             thread::park_timeout(arrival + WAIT_MAX - now);
             now = self.clock.monotonic();
@@ -157,14 +156,15 @@ impl Pacer {
         }
 
         let has_few_requests = state.requests.depth.is_unloaded(state.requests.in_flight + 1);
-        let may_pause = class != Class::Request && !is_urgent;
+        let may_pause = class != Class::Request && !state.has_backlog;
         let pause = if may_pause { state.pause_until.saturating_sub(now) } else { Duration::ZERO };
         let queue = state.queue(class);
-        let count = wanted.min(queue.free_slots(is_urgent)).max(1);
+        let count = wanted.min(queue.free_slots()).max(1);
         queue.in_flight += count;
         queue.statistics.paced += now - arrival + pause;
-        queue.waiting.retain(|thread| thread.id() != current.id());
-        if queue.free_slots(false) > 0 {
+        let position = queue.waiting.iter().position(|thread| thread.id() == current.id());
+        queue.waiting.remove(position.expect("a waiting thread should be in its queue"));
+        if queue.free_slots() > 0 {
             queue.wake_first();
         }
 
@@ -179,15 +179,9 @@ impl Pacer {
         Slots { pacer: self, class, count, start: now, was_unloaded, reads: 0, read_bytes: 0 }
     }
 
-    /// Lets flushes and compactions go first and take more slots, because writes are about to stall.
-    pub(crate) fn hurry(&self) {
-        let now = self.clock.monotonic();
-        self.state.lock().hurry_until = now + HURRY;
-    }
-
-    /// Returns whether flushes or compactions are falling behind the writes.
-    pub fn is_behind(&self) -> bool {
-        self.clock.monotonic() < self.state.lock().hurry_until
+    /// Sets whether writers depend on the progress of background work, which then never pauses.
+    pub(crate) fn set_backlog(&self, has_backlog: bool) {
+        self.state.lock().has_backlog = has_backlog;
     }
 
     /// Returns whether recent reads have reached the disk, judging by their latency.
@@ -208,14 +202,12 @@ impl State {
 }
 
 impl Queue {
-    fn free_slots(&self, is_urgent: bool) -> u64 {
-        let slots = self.depth.slots();
-        let limit = if is_urgent { 2 * slots + 1 } else { slots };
-        limit.saturating_sub(self.in_flight)
+    fn free_slots(&self) -> u64 {
+        self.depth.slots().saturating_sub(self.in_flight)
     }
 
-    fn is_turn_of(&self, thread: &Thread, is_urgent: bool) -> bool {
-        self.free_slots(is_urgent) > 0 && self.waiting[0].id() == thread.id()
+    fn is_turn_of(&self, thread: &Thread) -> bool {
+        self.free_slots() > 0 && self.waiting[0].id() == thread.id()
     }
 
     fn wake_first(&self) {
@@ -244,11 +236,12 @@ impl Drop for Slots<'_> {
             state.shortage_until = now + SHORTAGE;
         }
 
-        if is_slow && self.class != Class::Request {
+        if is_slow && self.class != Class::Request && !state.has_backlog {
             state.pause_until = now + state.background.depth.avoid_stalls(self.count, latency);
         }
 
         let queue = state.queue(self.class);
+        assert!(queue.in_flight >= self.count, "an operation returns more slots than it took");
         queue.in_flight -= self.count;
         if is_slow {
             queue.depth.observe(self.count, latency, self.was_unloaded);
@@ -269,25 +262,33 @@ impl fmt::Debug for Pacer {
 
 #[cfg(test)]
 mod tests {
+    use eventually::eventually_blocking;
     use runtime::sim::SimClock;
 
     use super::*;
 
     #[test]
-    fn full_background_queue_delays_neither_requests_nor_urgent_compactions() {
+    fn background_work_yields_to_requests_and_to_flushes() {
         let pacer = Pacer::new(Arc::new(SimClock::new(Duration::ZERO)));
         let backup = pacer.acquire(Class::Background, u64::MAX);
         assert_eq!(backup.count, Depth::BACKGROUND.slots());
+        assert_eq!(pacer.acquire(Class::Request, 50).count, 50);
 
+        let order = Mutex::new(Vec::new());
         thread::scope(|scope| {
-            let scrub = scope.spawn(|| pacer.acquire(Class::Scrub, 1).count);
-            assert_eq!(pacer.acquire(Class::Request, 50).count, 50);
-            pacer.hurry();
-            assert_eq!(pacer.acquire(Class::Compaction, 2).count, 2);
+            for (count, class) in (1..).zip([Class::Scrub, Class::Compaction, Class::Flush]) {
+                let (pacer, order) = (&pacer, &order);
+                scope.spawn(move || {
+                    let _slots = pacer.acquire(class, u64::MAX);
+                    order.lock().push(class);
+                });
+                let waiting = || pacer.state.lock().background.waiting.len();
+                eventually_blocking("the operation waits", waiting, |waiting| *waiting == count);
+            }
 
-            assert!(!scrub.is_finished());
+            assert_eq!(*order.lock(), []);
             drop(backup);
-            assert_eq!(scrub.join().unwrap(), 1);
         });
+        assert_eq!(*order.lock(), [Class::Flush, Class::Scrub, Class::Compaction]);
     }
 }

@@ -48,8 +48,9 @@ use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
-    SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, arena::Arena,
-    batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache, tree::Tree,
+    SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, WriteRate,
+    arena::Arena, batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache,
+    tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -142,8 +143,6 @@ struct Writer {
     retry_at: Option<Duration>,
     /// Whether callers wait while the disk is full.
     waits_for_space: bool,
-    /// The delay that earlier writes have earned but not served.
-    delay: Duration,
     idle_check: Option<drain::IdleCheck>,
     /// Incremented whenever a drain or bulk load changes the contents of `newest.base`, the
     /// snapshot beneath the newest buffered changes. A writer uses this counter to detect that its
@@ -219,7 +218,6 @@ impl WriteBuffer {
             draining: None,
             retry_at: None,
             waits_for_space: env.has_threads,
-            delay: Duration::ZERO,
             idle_check: None,
             generation: 0,
             bytes: 0,
@@ -346,7 +344,7 @@ impl Core {
         let bytes = batch.bytes();
         let charged = bytes + count * CHANGE_OVERHEAD;
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
-        let mut writer = self.wait_for_capacity(&batch, charged)?;
+        let mut writer = self.wait_for_capacity(&batch)?;
 
         // A published snapshot lets readers continue during the batch, but the batch must then copy
         // every tree node that it changes. While writes outnumber reads, a reader waits instead.
@@ -630,6 +628,10 @@ impl Engine for WriteBuffer {
 
     fn would_block(&self, bytes: usize) -> bool {
         self.core.would_block(bytes)
+    }
+
+    fn write_rate(&self) -> WriteRate {
+        self.core.write_rate()
     }
 
     fn is_waiting_for_space(&self) -> bool {

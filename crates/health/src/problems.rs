@@ -28,6 +28,8 @@ pub struct ReportedProblem {
     regions: Vec<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     clients: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bottleneck: Option<String>,
 }
 
 impl ReportedProblem {
@@ -39,6 +41,7 @@ impl ReportedProblem {
             region_count: usize::try_from(problem.count).unwrap_or(usize::MAX),
             regions: problem.regions.iter().map(|id| id.0).collect(),
             clients: problem.clients,
+            bottleneck: problem.bottleneck,
         }
     }
 
@@ -111,6 +114,10 @@ impl ReportedProblem {
         if !self.regions.is_empty() {
             message += &format!(" ({})", list(&self.regions));
         }
+        if let Some(bottleneck) = &self.bottleneck {
+            message +=
+                &format!("; limited by {}", bottleneck.replace('_', " ").replace("cpu", "CPU"));
+        }
         if !self.clients.is_empty() {
             message += &format!("; heaviest clients: {}", self.clients.join(", "));
         }
@@ -128,16 +135,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overload_is_a_problem_that_names_the_clients() {
+    fn overload_is_a_problem_that_names_the_bottleneck_and_the_clients() {
         let mut problem = Problem::new(ProblemKind::Overloaded);
         problem.clients = vec!["10.0.0.7:4000 (90%)".into(), "10.0.0.8:4000 (10%)".into()];
+        problem.bottleneck = Some("disk_writes".into());
         let reported = ReportedProblem::new((Some(StoreId(2)), problem));
 
         assert!(!reported.kind().is_note());
         assert_eq!(
             reported.finding().message,
-            "store 2: overloaded, so requests wait or are rejected; heaviest clients: 10.0.0.7:4000 (90%), \
-             10.0.0.8:4000 (10%)"
+            "store 2: overloaded, so requests wait or are rejected; limited by disk writes; \
+             heaviest clients: 10.0.0.7:4000 (90%), 10.0.0.8:4000 (10%)"
         );
     }
 }

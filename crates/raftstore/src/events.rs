@@ -83,6 +83,8 @@ pub enum Input<A> {
     AvoidLeaders(bool),
     /// Sets [`StoreStatus::has_light_clients`](crate::message::StoreStatus::has_light_clients).
     LightClients(bool),
+    /// The engine's current write rate.
+    WriteRate(engine::WriteRate),
     /// Sets whether the exact measurements of regions slow down, because clients need the CPU.
     ThrottleScans(bool),
     /// Whether no client uses the cluster, so that probes should not write.

@@ -120,6 +120,12 @@ pub struct StoreStatus {
     /// Whether the store serves light clients beside heavy ones. Their writes also wait in the
     /// other stores, which should therefore admit less at a time.
     pub has_light_clients: bool,
+    /// Whether the store is so far behind its logs that a new leader there could not serve.
+    pub is_applier_behind: bool,
+    /// The bytes per second that each other store should write to this one at most.
+    pub write_share: Option<u64>,
+    /// See [`engine::WriteRate::disk_speed`].
+    pub disk_speed: Option<u64>,
 }
 
 /// The part of a ping that renews leases.

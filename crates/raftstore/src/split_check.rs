@@ -46,6 +46,12 @@ impl SplitLimits {
         max_keys: u64::MAX,
         split_keys: u64::MAX,
     };
+
+    /// Returns limits that split at twice the size, into regions of the same size.
+    pub(crate) fn doubled(self) -> SplitLimits {
+        let max_bytes = self.max_bytes.saturating_mul(2);
+        SplitLimits { max_bytes, max_keys: self.max_keys.saturating_mul(2), ..self }
+    }
 }
 
 impl Default for SplitLimits {

@@ -54,7 +54,7 @@ use self::{
     region_map::RegionMap,
     snapshot::sends::SnapshotScheduler,
     worklist::Worklist,
-    write::{apply_queue, atomic_writes, backlog, full_followers, large_writes},
+    write::{apply_queue, atomic_writes, backlog, full_followers, large_writes, rates},
 };
 use crate::{
     admin::{compact_log, force_leader::PendingForceLeader, split::Parent},
@@ -136,6 +136,7 @@ pub struct Store<A> {
     local_status: StoreStatus,
     promises: promises::Promises,
     full_followers: full_followers::FullFollowers,
+    rates: rates::WriteRates,
     repairs: repair::Repairs,
     shedding: leader_shedding::LeaderShedding,
     pub(crate) hibernator: hibernate::Hibernator,
@@ -205,6 +206,7 @@ impl<A> Store<A> {
             Input::LightClients(has_light_clients) => {
                 self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
             }
+            Input::WriteRate(rate) => self.rates.engine = rate,
             Input::ThrottleScans(is_throttled) => self.split_checker.throttle_scans(is_throttled),
             Input::Idle(is_idle) => self.prober.is_idle = is_idle,
             Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),
@@ -350,6 +352,7 @@ impl<A> Store<A> {
                 must_sync |= ready.must_sync;
                 if let Some((last_index, bytes)) = ready.delivered {
                     self.apply_queue.submit(peer, last_index, bytes, self.cx.ticks);
+                    self.rates.count(peer, bytes);
                 }
                 if let Some(region) = ready.snapshot_region() {
                     self.regions.reserve_installing(region);
@@ -407,7 +410,7 @@ impl<A> Store<A> {
             self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
         }
         self.reporter.report_due(cx, &mut self.split_checker);
-        self.split_checker.tick(cx);
+        self.split_checker.tick(cx, self.rates.limit().is_some());
         self.snapshots.tick(cx);
 
         self.hibernator.hibernate_leaders(cx, due.idle_leaders);
@@ -424,7 +427,7 @@ impl<A> Store<A> {
         }
 
         LogHold::tick(cx, self.disk_space);
-        self.truncations.tick(cx, &mut self.after_sync)?;
+        self.truncations.tick(cx, self.rates.engine.is_busy, &mut self.after_sync)?;
         self.log_gc.tick(
             cx,
             &self.regions,

@@ -23,6 +23,11 @@ impl RateLimiter {
         RateLimiter { burst, ..self }
     }
 
+    /// Changes the limit for the bytes that are recorded from now on.
+    pub fn set_rate(&mut self, bytes_per_second: u64) {
+        self.bytes_per_second = bytes_per_second;
+    }
+
     /// Records `bytes` transferred at `now`, and returns the delay before the next transfer.
     pub fn consume(&mut self, now: Duration, bytes: u64) -> Duration {
         if self.bytes_per_second == 0 {

@@ -1,7 +1,8 @@
 //! Admission control, which decides when a request starts and when it is rejected. See
 //! docs/concepts/overload.md, and docs/internals/decisions/0021-admission-control.md for the reasons.
 //!
-//! Each [`Lane`] runs a limited amount of work at a time (`window.rs`). Further requests wait in a
+//! Each [`Lane`] runs a limited amount of work at a time (`window.rs`), and writes also keep to a
+//! rate (`credit.rs`). Further requests wait in a
 //! fair queue (`fair_queue.rs`), until they start or reach their time limit. The request alone
 //! determines the form of its rejection (`work.rs`), whatever the state of the lane (`state.rs`).
 //!
@@ -9,6 +10,7 @@
 //! [`Controller::enqueue`] if the request must wait.
 //! It drains [`Controller::next`] after every enqueue, release and tick.
 
+mod credit;
 mod fair_queue;
 mod neighbours;
 mod queue;
@@ -29,8 +31,8 @@ pub use window::{Grant, Load};
 pub use work::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 
 use self::{
-    neighbours::Neighbours, queue::Queue, redirects::Redirects, rejected::Rejected, report::Report,
-    state::State, window::Window, work::COST_TIME,
+    credit::Credit, neighbours::Neighbours, queue::Queue, redirects::Redirects, rejected::Rejected,
+    report::Report, state::State, window::Window, work::COST_TIME,
 };
 
 /// The interval between the ticks of an active controller.
@@ -56,6 +58,28 @@ pub struct Limits {
     pub read_threads: u64,
 }
 
+/// The resource for which requests wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bottleneck {
+    /// The threads of the write path, the read pool or the network.
+    Cpu,
+    /// The reads that the disk serves in parallel.
+    DiskReads,
+    /// The write limit, or the fsyncs of the Raft log. Either may be a follower's.
+    DiskWrites,
+}
+
+impl Bottleneck {
+    /// Returns the stable name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Bottleneck::Cpu => "cpu",
+            Bottleneck::DiskReads => "disk_reads",
+            Bottleneck::DiskWrites => "disk_writes",
+        }
+    }
+}
+
 /// The counters of a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
@@ -75,6 +99,8 @@ pub struct Controller<T> {
     redirects: Redirects,
     rejected: Rejected,
     report: Report,
+    /// The cause of the last long wait.
+    bottleneck: Option<Bottleneck>,
     next_cleanup: Duration,
 }
 
@@ -82,6 +108,7 @@ pub struct Controller<T> {
 struct LaneControl<T> {
     state: State,
     window: Window,
+    credit: Credit,
     queue: Queue<T>,
     rejected: u64,
 }
@@ -97,7 +124,13 @@ impl<T> Controller<T> {
                 Lane::Disk => (window::INITIAL_DISK, limits.read_queue_len),
             };
             let window = Window::new(lane, window);
-            LaneControl { state: State::Idle, window, queue: Queue::new(capacity), rejected: 0 }
+            LaneControl {
+                state: State::Idle,
+                window,
+                credit: Credit::default(),
+                queue: Queue::new(capacity),
+                rejected: 0,
+            }
         });
 
         Controller {
@@ -106,6 +139,7 @@ impl<T> Controller<T> {
             redirects: Redirects::default(),
             rejected: Rejected::default(),
             report: Report::default(),
+            bottleneck: None,
             next_cleanup: Duration::ZERO,
         }
     }
@@ -121,14 +155,21 @@ impl<T> Controller<T> {
 
     /// Admits `work` if it does not have to wait.
     pub fn try_admit(&mut self, lane: Lane, work: &Work) -> Option<Grant> {
-        let LaneControl { state, window, queue, .. } = &mut self.lanes[lane as usize];
-        let is_busy = !window.has_room(work.kind != Kind::Background) || !queue.is_empty();
+        let LaneControl { state, window, credit, queue, .. } = &mut self.lanes[lane as usize];
+        let has_room = window.has_room(work.kind != Kind::Background);
+        let is_busy = !has_room || !credit.covers(work) || !queue.is_empty();
         if is_busy || window.is_loaded() {
             state.on_load(work.arrival);
         }
 
-        let may_start = !is_busy || (window.has_reserve() && self.neighbours.is_light(work));
-        (may_start || mutant!("admission_is_off")).then(|| window.grant(work))
+        // With room in the window, the queue only waits for credit.
+        let skips_credit = has_room && work.is_finishing() && credit.limit().is_some();
+        let is_light = || window.has_reserve() && self.neighbours.is_light(work);
+        let may_start = !is_busy || skips_credit || is_light() || mutant!("admission_is_off");
+        may_start.then(|| {
+            credit.charge(work);
+            window.grant(work)
+        })
     }
 
     /// Queues `work`, for which [`Controller::try_admit`] has just failed.
@@ -159,17 +200,18 @@ impl<T> Controller<T> {
 
     /// Returns the next request that stops waiting.
     pub fn next(&mut self, now: Now, lane: Lane) -> Option<(T, Result<Grant, Rejection>)> {
-        let LaneControl { window, queue, .. } = &mut self.lanes[lane as usize];
+        let LaneControl { window, credit, queue, .. } = &mut self.lanes[lane as usize];
         if let Some((work, waiter)) = queue.pop_late(now.monotonic) {
             return Some((waiter, Err(self.reject(now, lane, &work))));
         }
 
         let has_foreground = queue.oldest_foreground().is_some();
-        if !window.has_room(has_foreground) {
+        if !window.has_room(has_foreground) || !credit.covers(queue.peek()?) {
             return None;
         }
 
         let (work, waiter) = queue.pop()?;
+        credit.charge(&work);
         Some((waiter, Ok(window.grant(&work))))
     }
 
@@ -197,7 +239,7 @@ impl<T> Controller<T> {
     /// Rejects the request if it has reached the limit.
     pub fn check_wait(&mut self, now: Now, lane: Lane, work: &Work) -> Result<(), Rejection> {
         self.report.on_demand(now.monotonic, &work.client, work.cost);
-        self.on_wait(now.monotonic, lane, work.arrival);
+        self.on_wait(now.monotonic, lane, work.arrival, Bottleneck::Cpu);
         if now.monotonic < work.reject_at(lane, false, Duration::ZERO) {
             return Ok(());
         }
@@ -227,18 +269,28 @@ impl<T> Controller<T> {
         load.has_light_clients |= self.has_light_clients(now);
         let writes = &mut self.lanes[Lane::Write as usize];
         writes.window.adapt(now, load, writes.state);
+        writes.credit.tick(now, load.write_limit);
+        if load.write_limit.is_some() {
+            writes.state.on_load(now);
+        }
         if let Some(depth) = load.disk_depth {
             self.lanes[Lane::Disk as usize].window.resize(depth);
         }
 
         for lane in Lane::ALL {
-            let LaneControl { state, queue, .. } = &mut self.lanes[lane as usize];
+            let LaneControl { state, window, queue, .. } = &mut self.lanes[lane as usize];
             state.tick(now, !queue.is_empty());
             queue.assert_invariants();
 
             // A single query keeps a dozen long reads waiting.
             if let Some(arrival) = queue.oldest_foreground().filter(|_| lane != Lane::LongRead) {
-                self.on_wait(now, lane, arrival);
+                let is_cpu_bound = !window.has_room(true) && load.is_busy();
+                let bottleneck = match lane {
+                    Lane::Write if !is_cpu_bound => Bottleneck::DiskWrites,
+                    Lane::Disk => Bottleneck::DiskReads,
+                    Lane::Write | Lane::Read | Lane::LongRead => Bottleneck::Cpu,
+                };
+                self.on_wait(now, lane, arrival, bottleneck);
             }
         }
 
@@ -254,7 +306,13 @@ impl<T> Controller<T> {
             self.lanes[Lane::Write as usize].window.reset();
             self.neighbours = Neighbours::default();
             self.rejected = Rejected::default();
+            self.bottleneck = None;
         }
+    }
+
+    /// Starts the ticks, because the store has a write limit. Even one client can exceed that.
+    pub fn activate(&mut self, now: Duration) {
+        self.lanes[Lane::Write as usize].state.on_load(now);
     }
 
     /// Returns whether the controller needs a tick every [`TICK`].
@@ -282,6 +340,11 @@ impl<T> Controller<T> {
         self.report.is_sustained(now).then(|| self.report.heaviest_clients())
     }
 
+    /// Returns the resource that caused the last long wait.
+    pub fn bottleneck(&self) -> Option<Bottleneck> {
+        self.bottleneck
+    }
+
     /// Returns the host of the first client in [`Controller::overload`].
     pub fn heaviest_host(&self, now: Duration) -> Option<IpAddr> {
         self.report.heaviest_host().filter(|_| self.report.is_sustained(now))
@@ -293,8 +356,9 @@ impl<T> Controller<T> {
         Statistics { window: window.size(), waiting: queue.len() as u64, rejected: *rejected }
     }
 
-    fn on_wait(&mut self, now: Duration, lane: Lane, arrival: Duration) {
+    fn on_wait(&mut self, now: Duration, lane: Lane, arrival: Duration, bottleneck: Bottleneck) {
         if now >= arrival + LONG_WAIT {
+            self.bottleneck = Some(bottleneck);
             self.lanes[lane as usize].state.on_long_wait(now);
         }
         if now >= arrival + STANDING_WAIT {

@@ -16,6 +16,7 @@ mod bounds;
 mod builder;
 mod history;
 mod iter;
+mod pacing;
 mod rounds;
 mod snapshot;
 mod store;
@@ -120,7 +121,8 @@ impl Db {
         new: Option<Bytes>,
     ) -> Result<(bool, Option<Bytes>)> {
         let key = key.into();
-        let swapped = self.store.write(Written::keys([&key]), None, async |storage| {
+        let bytes = key.len() + new.as_ref().map_or(0, Bytes::len);
+        let swapped = self.store.write(Written::keys([&key]), bytes, None, async |storage| {
             storage.local_compare_and_swap(key, expected, new).await
         })?;
         Ok((swapped.succeeded, swapped.previous))
@@ -149,7 +151,7 @@ impl Db {
             let message = "cannot delete range: the start key has no keyspace prefix";
             return Err(Error::new(Code::KeyspacePrefix, message));
         }
-        self.store.write(Written::Range(range.clone()), None, async |storage| {
+        self.store.write(Written::Range(range.clone()), 0, None, async |storage| {
             storage.local_delete_range(&range).await
         })
     }

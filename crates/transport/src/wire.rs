@@ -296,6 +296,9 @@ fn status_to_wire(status: &StoreStatus) -> wire::PingStatus {
         is_backlogged: status.is_backlogged,
         avoids_leaders: status.avoids_leaders,
         has_light_clients: status.has_light_clients,
+        is_applier_behind: status.is_applier_behind,
+        write_share: status.write_share,
+        disk_speed: status.disk_speed,
         corrupt_region_ids: status.corrupt_regions.iter().map(|id| id.0).collect(),
     }
 }
@@ -310,6 +313,9 @@ fn status_from_wire(sent: wire::PingStatus) -> StoreStatus {
     status.is_backlogged = sent.is_backlogged;
     status.avoids_leaders = sent.avoids_leaders;
     status.has_light_clients = sent.has_light_clients;
+    status.is_applier_behind = sent.is_applier_behind;
+    status.write_share = sent.write_share;
+    status.disk_speed = sent.disk_speed;
     status.corrupt_regions = sent.corrupt_region_ids.into_iter().map(RegionId).collect();
     status
 }

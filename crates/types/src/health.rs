@@ -156,19 +156,21 @@ pub struct Problem {
     pub regions: Vec<RegionId>,
     /// Descriptions of the clients that cause the problem, heaviest first.
     pub clients: Vec<String>,
+    /// The resource that limits an overloaded store: `cpu`, `disk_reads` or `disk_writes`.
+    pub bottleneck: Option<String>,
 }
 
 impl Problem {
     /// Creates a problem without regions.
     pub fn new(kind: ProblemKind) -> Problem {
-        Problem { kind, count: 0, regions: Vec::new(), clients: Vec::new() }
+        Problem { kind, count: 0, regions: Vec::new(), clients: Vec::new(), bottleneck: None }
     }
 
     /// Creates a problem of `regions`, unless there are none.
     pub fn of(kind: ProblemKind, mut regions: impl Iterator<Item = RegionId>) -> Option<Problem> {
         let listed: Vec<RegionId> = regions.by_ref().take(256).collect();
         let count = (listed.len() + regions.count()) as u64;
-        (count > 0).then_some(Problem { kind, count, regions: listed, clients: Vec::new() })
+        (count > 0).then_some(Problem { count, regions: listed, ..Problem::new(kind) })
     }
 }
 

@@ -128,6 +128,7 @@ impl Core {
         file.delete_unused_checkpoints()?;
 
         let table_dirs = manifest.0.map(|cf| cf.table_dir);
+        let compactor = Compactor::new(env, options, files.caches.pacer.clone());
         let core = Core {
             dir: dir.to_owned(),
             files,
@@ -138,7 +139,7 @@ impl Core {
                 fjall,
                 conflicts: PerCf::default(),
             }),
-            compactor: Compactor::new(env, options),
+            compactor,
             space: Space::new(env.fs.clone(), dir),
             stages: types::sync::Mutex::new(stages),
             scrub_position: types::sync::Mutex::new(Position::START),

@@ -1,4 +1,4 @@
-//! Schedules the steps of compactions (`step.rs`), and delays flushes that outrun them.
+//! Schedules the steps of compactions (`step.rs`), and reports their progress (`rate.rs`).
 
 use std::{
     sync::{
@@ -14,12 +14,16 @@ use types::{KeyRange, sometimes};
 use super::{
     Core,
     damage::Hole,
-    planner::{Conditions, Job, Load, Plan, Planner, upper_runs_max},
+    planner::{Conditions, Job, Load, Plan, Planner, sweeping_runs_max, upper_runs_max},
+    rate::{Debt, Meter, excess_runs},
     runs::Runs,
     space::Purpose,
     step::{Merged, Width},
 };
-use crate::{ColumnFamily, Error, Format, Listener, Options, PerCf, Result, open::Environment};
+use crate::{
+    ColumnFamily, Error, Format, Listener, Options, Pacer, PerCf, Result, WriteRate,
+    open::Environment,
+};
 
 /// The maximum number of column families to compact at once. Only two of them hold much data.
 /// Further threads help with the steps of those.
@@ -35,7 +39,8 @@ const BATCHED_BYTES_MAX: u64 = 128 << 20;
 const CONVERSION_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_CONVERSION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The engine counts as quiet once it has not flushed a full write buffer for this long.
+/// The engine counts as quiet once it has not flushed a full write buffer for this long, and has
+/// paid its debt.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
 /// How long [`Compactor::postpone`] lasts.
@@ -56,6 +61,7 @@ pub(super) struct Compactor {
     /// Called after each step, so that the write buffer can release the replaced SSTs.
     pub(super) listener: OnceLock<Listener>,
     clock: Arc<dyn Clock>,
+    pacer: Arc<Pacer>,
     pub(super) has_threads: bool,
 }
 
@@ -73,6 +79,9 @@ struct State {
     events: u64,
     /// The time at which the engine becomes quiet.
     busy_until: Duration,
+    /// Whether the disk is nearly full, so that even an engine in debt tolerates little garbage.
+    needs_space: bool,
+    meter: Meter,
     /// The time until which only urgent compactions run.
     postponed_until: Duration,
     /// Whether a compaction is waiting for disk space.
@@ -85,6 +94,13 @@ struct State {
     convert_at: Duration,
 }
 
+impl State {
+    fn load(&self, now: Duration) -> Load {
+        let is_in_debt = self.meter.debt() > 0.0 && !self.needs_space;
+        if now < self.busy_until || is_in_debt { Load::Busy } else { Load::Quiet }
+    }
+}
+
 /// The result of an attempt to run a step, in ascending order of significance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
@@ -94,7 +110,7 @@ pub(super) enum Step {
 }
 
 impl Compactor {
-    pub(super) fn new(env: &Environment, options: &Options) -> Compactor {
+    pub(super) fn new(env: &Environment, options: &Options, pacer: Arc<Pacer>) -> Compactor {
         let clock = env.clock.clone();
         let lane = |cf| {
             Mutex::new(Lane {
@@ -109,6 +125,8 @@ impl Compactor {
             state: Mutex::new(State {
                 events: 0,
                 busy_until,
+                needs_space: false,
+                meter: Meter::new(options),
                 postponed_until: Duration::ZERO,
                 is_paused: false,
                 steps: PerCf::default(),
@@ -119,6 +137,7 @@ impl Compactor {
             is_closed: AtomicBool::new(false),
             listener: OnceLock::new(),
             clock,
+            pacer,
             has_threads: env.has_threads,
         }
     }
@@ -136,8 +155,9 @@ impl Compactor {
     pub(super) fn set_load(&self, load: Load) {
         let mut state = self.state();
         let now = self.clock.monotonic();
-        let was_busy = now < state.busy_until;
+        let was_busy = state.load(now) == Load::Busy;
         state.busy_until = if load == Load::Busy { now + QUIET_AFTER } else { now };
+        state.needs_space = load == Load::Quiet;
         drop(state);
         if was_busy && load == Load::Quiet {
             self.notify();
@@ -152,10 +172,31 @@ impl Compactor {
         self.clock.monotonic() < self.state().postponed_until
     }
 
-    /// Returns the current load, and the time until the engine becomes quiet.
+    /// Returns the current load, and the time until a busy engine may become quiet.
     fn load(&self) -> (Load, Duration) {
-        let busy_for = self.state().busy_until.saturating_sub(self.clock.monotonic());
-        (if busy_for.is_zero() { Load::Quiet } else { Load::Busy }, busy_for)
+        let now = self.clock.monotonic();
+        let state = self.state();
+        let busy_for = state.busy_until.saturating_sub(now);
+        (state.load(now), if busy_for.is_zero() { RETRY_INTERVAL } else { busy_for })
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    pub(super) fn write_rate(&self) -> WriteRate {
+        let state = self.state();
+        let now = self.now();
+        state.meter.rate(now, state.load(now))
+    }
+
+    /// Passes an event to the meter, along with the current time and load.
+    pub(super) fn record(&self, event: impl FnOnce(&mut Meter, Duration, Load)) {
+        let mut state = self.state();
+        let now = self.now();
+        let load = state.load(now);
+        event(&mut state.meter, now, load);
+        self.pacer.set_backlog(state.meter.has_backlog());
     }
 
     /// Returns true at most once per conversion interval.
@@ -275,6 +316,10 @@ impl Core {
             self.commit_step(cf, &std::mem::take(&mut lane.merged)).map(|()| Step::Done)
         };
         match step {
+            Ok(Step::Done) if lane.merged.is_empty() => self.measure_debt(&[cf]),
+            Ok(Step::NothingDue | Step::NoSpace) => {
+                self.compactor.record(|meter, _, _| meter.forgive(cf));
+            }
             Err(Error::DiskFull { .. }) => lane.planner.abandon(),
             // The next plan avoids the new hole.
             Err(Error::CorruptData { .. }) if self.has_slices() => return Ok(Step::Done),
@@ -309,6 +354,7 @@ impl Core {
             runs: &runs,
             holes: &holes,
             load,
+            sweeping_runs_max: self.sweeping_runs_max(cf),
             spare_bytes: self.spare_bytes(),
             reclamation_bytes: self.space.spare_bytes(Purpose::Reclamation),
             has_slices: self.has_slices(),
@@ -326,6 +372,26 @@ impl Core {
             Plan::NothingDue => return Ok(Step::NothingDue),
         }
         Ok(Step::Done)
+    }
+
+    /// Measures the debt of these column families after a commit.
+    pub(super) fn measure_debt(&self, cfs: &[ColumnFamily]) {
+        for &cf in cfs {
+            let runs = &self.version()[cf as usize];
+            let runs = runs.without(&self.holes(cf, runs));
+            match Debt::of(&runs, self.sweeping_runs_max(cf), &self.files.options) {
+                Ok(debt) => self.compactor.record(|meter, now, _| meter.set_debt(now, cf, debt)),
+                // The planner reads the same summaries, and handles the error.
+                Err(error) => tracing::debug!(%error, "cannot measure the compaction debt"),
+            }
+        }
+
+        // A compaction that finds nothing to do forgives the debt.
+        self.compactor.notify();
+    }
+
+    fn sweeping_runs_max(&self, cf: ColumnFamily) -> usize {
+        sweeping_runs_max(cf, &self.version(), &self.files.options)
     }
 
     fn needs_conversion(&self, cf: ColumnFamily) -> bool {
@@ -406,20 +472,18 @@ impl Core {
         }
     }
 
-    /// Delays a flush while a column family has far more runs than its limit. Each excess run makes
-    /// the flush wait for one more compaction step, so writes slow down gradually to the speed of
-    /// compaction. A flush does not wait for compactions that lack disk space, because deletions
-    /// must still be possible.
-    pub(super) fn wait_for_compactions(&self) -> Result<()> {
+    /// Delays a flush or a bulk load while a column family has its maximum debt in runs. Writers that
+    /// keep to the limit of `rate.rs` never get there. A flush waits for one step at most per
+    /// excess run, and not for compactions that lack disk space, because deletions must still be
+    /// possible.
+    pub(super) fn wait_at_run_limit(&self) -> Result<()> {
         let steps_before = self.compactor.state().steps;
         loop {
             self.poison.check()?;
             let events = self.compactor.state().events;
             let excess = ColumnFamily::ALL.map(|cf| {
                 let runs = &self.version()[cf as usize];
-                let runs = &runs.without(&self.holes(cf, runs));
-                let limit = upper_runs_max(cf, runs, Load::Busy, &self.files.options);
-                runs.upper().len().saturating_sub(2 * limit + 2) as u64
+                excess_runs(&runs.without(&self.holes(cf, runs)), self.sweeping_runs_max(cf)) as u64
             });
             let state = self.compactor.state();
             let has_waited = |cf: usize| steps_before[cf] + excess[cf] <= state.steps[cf];
@@ -427,7 +491,6 @@ impl Core {
                 return Ok(());
             }
 
-            self.files.caches.pacer.hurry();
             if self.compactor.has_threads {
                 self.compactor.wait(state, POLL_INTERVAL, |state| state.events == events);
                 continue;

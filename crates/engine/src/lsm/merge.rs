@@ -77,8 +77,19 @@ impl Merge {
 
     /// Moves to the next key, and returns the entry that was current before.
     pub(super) fn advance(&mut self) -> Result<Option<Entry>> {
+        self.advance_with(|_| {})
+    }
+
+    /// Like [`advance`](Merge::advance), and shows `on_read` each entry of the key.
+    #[inline]
+    pub(super) fn advance_with(
+        &mut self,
+        mut on_read: impl FnMut(&Entry),
+    ) -> Result<Option<Entry>> {
         let Some(entry) = self.pop()? else { return Ok(None) };
-        while self.entry().is_some_and(|older| older.key.user_key == entry.key.user_key) {
+        on_read(&entry);
+        while let Some(older) = self.entry().filter(|it| it.key.user_key == entry.key.user_key) {
+            on_read(older);
             self.pop()?;
         }
         Ok(Some(entry))

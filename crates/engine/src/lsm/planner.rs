@@ -21,6 +21,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use types::{Bytes, KeyRange};
 
 use super::{
+    Version,
     damage::Hole,
     garbage::GarbageFinder,
     run::{Run, Slice},
@@ -36,7 +37,7 @@ pub(super) const SWEEP_RATIO: u64 = 5;
 
 /// The number of new runs that may interrupt a tier compaction, and the number of small runs that
 /// start one.
-const TIER_RUNS_MIN: usize = 4;
+pub(super) const TIER_RUNS_MIN: usize = 4;
 
 /// The number of adjacent small slices in the bottom run that are rewritten as one.
 const SMALL_SLICES_MIN: usize = 8;
@@ -46,6 +47,10 @@ const SHARED_SLICE_FACTOR: u64 = 16;
 
 /// The maximum number of runs that a tier compaction chooses from.
 const TIER_RUNS_MAX: usize = 32;
+
+/// The number of upper runs that transactional values may have while their sweep is behind. The sweep
+/// removes runs too, so a tier compaction would only take the disk from it.
+const SWEEPING_RUNS_MAX: u32 = 48;
 
 /// A job that writes at most this many bytes may use the reserved disk space. Small runs and fully
 /// deleted ranges can then be compacted on a nearly full disk.
@@ -120,6 +125,8 @@ pub(super) struct Conditions<'a> {
     pub(super) runs: &'a Runs,
     pub(super) holes: &'a [Hole],
     pub(super) load: Load,
+    /// See [`sweeping_runs_max`].
+    pub(super) sweeping_runs_max: usize,
     /// The disk space that compactions may use.
     pub(super) spare_bytes: u64,
     /// The larger space that compactions may use in order to remove garbage.
@@ -288,7 +295,15 @@ impl Planner {
         let exempt = sizes.iter().filter(|size| **size <= small_bytes).take(TIER_RUNS_MIN - 1);
         let being_merged = self.tiers.iter().map(|job| runs.select(&job.runs).len() - 1);
         let count = runs.upper().len() - being_merged.sum::<usize>() - exempt.count();
-        if count > upper_runs_max(self.cf, runs, now.load, &self.options)
+
+        let threshold = sweep_threshold(runs.bottom().size(&all)?.bytes, now.load, &self.options);
+        let runs_max =
+            if now.load == Load::Busy && runs::size(runs.upper(), &all)?.bytes > threshold {
+                now.sweeping_runs_max
+            } else {
+                upper_runs_max(self.cf, runs, now.load, &self.options)
+            };
+        if count > runs_max
             && free.len() >= TIER_RUNS_MIN
             && let Some(job) = self.admit(best_job(free.len()), now)?
         {
@@ -371,14 +386,6 @@ impl Planner {
         Ok(jobs)
     }
 
-    /// Returns the amount of garbage that is too small to be worth a cleanup.
-    fn slack(&self, load: Load) -> u64 {
-        match load {
-            Load::Busy => 4 * self.options.memtable_bytes,
-            Load::Quiet => self.options.sst_bytes / 128,
-        }
-    }
-
     /// Picks the next partition to merge into the bottom run. The sweep cycles through the key
     /// space, so it reaches each partition when that partition has the most upper data. It skips
     /// partitions that have less than half of the average share of upper data.
@@ -388,7 +395,7 @@ impl Planner {
         let all = KeyRange::all();
         let lower = bottom.size(&all)?.bytes;
         let upper = runs::size(runs.upper(), &all)?.bytes;
-        if upper <= (lower / SWEEP_RATIO).max(self.slack(load)) {
+        if upper <= sweep_threshold(lower, load, &self.options) {
             return Ok(None);
         }
 
@@ -437,7 +444,7 @@ impl Planner {
 
         // Under load, tolerate some unused space.
         let unused: u64 = remnants.values().map(|remnant| remnant.unused).sum();
-        let tolerated = runs::size(runs.all(), &all)?.bytes / 10 + self.slack(load);
+        let tolerated = runs::size(runs.all(), &all)?.bytes / 10 + slack(load, &self.options);
         if load == Load::Busy && unused <= tolerated {
             return Ok(Vec::new());
         }
@@ -482,6 +489,19 @@ impl Planner {
     }
 }
 
+/// Returns the amount of garbage that is too small to be worth a cleanup.
+fn slack(load: Load, options: &Options) -> u64 {
+    match load {
+        Load::Busy => 4 * options.memtable_bytes,
+        Load::Quiet => options.sst_bytes / 128,
+    }
+}
+
+/// Returns the size of the upper runs above which they are swept into a bottom run of `bottom_bytes`.
+pub(super) fn sweep_threshold(bottom_bytes: u64, load: Load, options: &Options) -> u64 {
+    (bottom_bytes / SWEEP_RATIO).max(slack(load, options))
+}
+
 /// Returns a job that rewrites one slice of an SST for which `is_due` holds.
 fn plan_rewrite(runs: &Runs, is_due: fn(&Table) -> bool) -> Option<Job> {
     runs.all().iter().find_map(|run| {
@@ -518,11 +538,27 @@ pub(super) fn upper_runs_max(
     load: Load,
     options: &Options,
 ) -> usize {
+    let least = if cf == ColumnFamily::Default && load == Load::Busy { 10 } else { 4 };
+    runs_max(least, runs, options)
+}
+
+/// Like [`upper_runs_max`], for a busy engine whose sweep is behind. Transactions find their values
+/// by key. Raw keys get no further runs, because each short scan would open all of them.
+pub(super) fn sweeping_runs_max(cf: ColumnFamily, version: &Version, options: &Options) -> usize {
+    let runs = &version[cf as usize];
+    let has_transactions = version[ColumnFamily::Write as usize].slices().next().is_some();
+    if cf == ColumnFamily::Default && has_transactions {
+        runs_max(SWEEPING_RUNS_MAX, runs, options)
+    } else {
+        upper_runs_max(cf, runs, Load::Busy, options)
+    }
+}
+
+fn runs_max(least: u32, runs: &Runs, options: &Options) -> usize {
     let slices = || runs.upper().iter().flat_map(|run| run.slices.iter());
     // Allow one run per doubling of the data, to keep write amplification logarithmic.
     let bytes: u64 = slices().map(|slice| slice.table.record.bytes).sum();
     let doublings = (bytes / options.memtable_bytes.max(1)).max(1).ilog2();
-    let least = if cf == ColumnFamily::Default && load == Load::Busy { 10 } else { 4 };
     // An iterator holds one block of each run in memory, and a large value makes a large block.
     let block_bytes = slices().map(|slice| slice.table.block_bytes()).max().unwrap_or(0);
     (options.memtable_bytes / block_bytes.max(1)).clamp(4, doublings.max(least).into()) as usize

@@ -16,10 +16,11 @@ use super::{
     damage::Hole,
     merge::Merge,
     planner::{Job, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS},
+    rate::Chunk,
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
     space::Purpose,
-    table::ScanOptions,
+    table::{Entry, ScanOptions, entry_bytes},
     writer::{Output, write_tables},
 };
 use crate::{ColumnFamily, Error, Result};
@@ -182,6 +183,14 @@ impl Core {
             (sst_bytes.min(input_bytes / 2), u64::MAX)
         };
 
+        let started_at = self.compactor.now();
+        let mut chunk = Chunk::default();
+        let mut on_read = |entry: &Entry| {
+            if let Some(bytes) = chunk.add(entry_bytes(entry)) {
+                self.compactor.record(|meter, now, _| meter.on_compacted(now, started_at, bytes));
+            }
+        };
+
         let mut merge = Merge::new(inputs, &range, ScanOptions::UNCACHED)?;
         // No older entry can exist below the bottom run, so its tombstones have nothing to hide.
         let is_bottom = inputs[0].id == BOTTOM;
@@ -195,13 +204,13 @@ impl Core {
                 if self.compactor.is_closed() {
                     return Some(Err(Error::Interrupted));
                 }
-                let entry = match merge.advance().transpose()? {
+                let entry = match merge.advance_with(&mut on_read).transpose()? {
                     Ok(entry) if entry.is_tombstone() && is_bottom => continue,
                     Ok(entry) => entry,
                     error => return Some(error),
                 };
 
-                written += (entry.key.user_key.len() + entry.value.len()) as u64;
+                written += entry_bytes(&entry);
                 // Flushes and other steps use the same disk, so check it as the output grows.
                 if written > check_space_at {
                     check_space_at = written + SMALL_OUTPUT_BYTES;

@@ -6,6 +6,7 @@ mod corruption;
 mod encrypted;
 mod faults;
 mod full_disk;
+mod rate;
 mod scale;
 mod staging;
 mod violations;
@@ -59,8 +60,12 @@ struct Fixture {
 
 impl Fixture {
     fn new(options: &Options) -> Fixture {
+        Fixture::in_environment(&Environment::real(), options)
+    }
+
+    fn in_environment(env: &Environment, options: &Options) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(&Environment::real(), dir.path(), options).unwrap();
+        let lsm = Lsm::open(env, dir.path(), options).unwrap();
         Fixture { lsm, dir, model: BTreeMap::new(), rng: Rng::new(1), written: BTreeMap::new() }
     }
 
@@ -413,7 +418,7 @@ fn full_disk_allows_compactions_that_write_little() {
 #[test]
 fn flush_waits_for_one_step_per_excess_run() {
     let mut fixture = Fixture::loaded(3_000);
-    while fixture.runs().upper().len() < 23 {
+    while fixture.runs().upper().len() < 29 {
         fixture.put_random(3_000);
     }
 
@@ -421,7 +426,7 @@ fn flush_waits_for_one_step_per_excess_run() {
     let steps_before = core.compactor.steps(CF);
     std::thread::scope(|scope| {
         let flush = scope.spawn(|| {
-            core.wait_for_compactions().unwrap();
+            core.wait_at_run_limit().unwrap();
             (core.compactor.steps(CF), core.version()[CF as usize].upper().len())
         });
 
@@ -431,7 +436,7 @@ fn flush_waits_for_one_step_per_excess_run() {
         }
 
         let (steps, upper_runs) = flush.join().unwrap();
-        assert!(steps_before < steps || upper_runs < 23, "the flush did not wait");
+        assert!(steps_before < steps || upper_runs < 29, "the flush did not wait");
     });
 }
 

@@ -33,6 +33,10 @@ impl Output {
         Output { cf, sst_bytes, is_bottom: false, class: Class::Compaction }
     }
 
+    pub(super) fn flushed(cf: ColumnFamily, sst_bytes: u64) -> Output {
+        Output { class: Class::Flush, ..Output::upper(cf, sst_bytes) }
+    }
+
     /// Describes the SSTs of a snapshot or a bulk load.
     pub(super) fn loaded(cf: ColumnFamily, sst_bytes: u64) -> Output {
         Output { cf, sst_bytes, is_bottom: true, class: Class::Background }
@@ -106,7 +110,13 @@ impl SstWriter {
         let path = files.path(output.cf, id);
         let failed = |error| Error::io("SST write", &path, error);
         let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
-        let file = PacedFile::new(file, files.caches.pacer.clone(), output.class);
+
+        // Old data should not displace what requests read. Their misses alone prove no shortage of
+        // memory, because they also follow a reboot.
+        let pacer = &files.caches.pacer;
+        let is_too_large = files.disk_bytes() > files.options.page_cache_bytes;
+        let is_cold = output.is_bottom && is_too_large && pacer.is_short_of_memory();
+        let file = PacedFile::new(file, pacer.clone(), output.class, is_cold);
         let codec = output.codec(files.options.compression);
 
         let keyring = &files.caches.keyring;

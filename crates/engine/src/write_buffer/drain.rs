@@ -48,8 +48,6 @@ pub(super) struct Frozen {
     number: u64,
     /// The capacity that the changes have used.
     pub(super) bytes: usize,
-    /// The time at which the drain started.
-    pub(super) at: Duration,
 }
 
 /// The next check for an early flush, with the writer's counters when it was scheduled.
@@ -187,8 +185,7 @@ impl Core {
 
         let layer = Arc::new(writer.newest.clone());
         writer.newest = Layer::on(layer.clone());
-        let at = self.env.clock.monotonic();
-        writer.draining = Some(Frozen { layer, number: writer.number, bytes: writer.bytes, at });
+        writer.draining = Some(Frozen { layer, number: writer.number, bytes: writer.bytes });
         writer.generation += 1;
         writer.bytes = 0;
         if mutant!("engine_reports_durable_before_flush") {

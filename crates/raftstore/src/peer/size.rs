@@ -124,6 +124,13 @@ impl ApproximateSize {
             || u64::from(self.changes.puts) >= limits.split_keys / CHANGE_DIVISOR
     }
 
+    /// Returns whether the size is unknown, or a whole region's worth has been written since.
+    pub(crate) fn may_have_doubled(&self, limits: &SplitLimits) -> bool {
+        !self.is_known()
+            || self.changes.put_bytes >= limits.split_bytes
+            || u64::from(self.changes.puts) >= limits.split_keys
+    }
+
     /// Returns how soon the region needs a scan, or `None` if a scan would not improve the size.
     pub(crate) fn scan_urgency(&self) -> Option<Urgency> {
         let urgency = |changed: u64, total: u64| match changed {
@@ -199,6 +206,11 @@ impl ApproximateSize {
     pub(crate) fn finish_check(&mut self) -> Option<SplitCheckKind> {
         let is_stale = mem::take(&mut self.is_check_stale);
         self.checking.take().filter(|_| !is_stale)
+    }
+
+    /// Keeps a check due if the result of one with wider limits exceeds `limits`.
+    pub(crate) fn check_against(&mut self, limits: &SplitLimits, check: &SplitCheck) {
+        self.is_within_limits &= check.size < limits.max_bytes && check.keys < limits.max_keys;
     }
 
     /// Records a measurement. Returns whether the size has changed enough to be reported at once.

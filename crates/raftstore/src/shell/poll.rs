@@ -227,6 +227,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         for region_id in self.snapshots.take_progress() {
             self.store.step(Input::SnapshotProgress(region_id))?;
         }
+        self.store.step(Input::WriteRate(self.store.cx.engine.write_rate()))?;
         for _ in 0..ticks {
             self.state.ticks.record_tick(now);
             self.store.step(Input::Tick)?;

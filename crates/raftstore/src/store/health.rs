@@ -12,20 +12,23 @@ mod removal_guard;
 pub(super) mod repair;
 pub(super) mod watchdog;
 
-use types::{RegionError, RegionId, StoreId, health::Problem};
+use types::{PeerId, RegionError, RegionId, StoreId, health::Problem};
 
 use super::{DiskSpace, Store};
-use crate::message::StoreStatus;
+use crate::{message::StoreStatus, peer::Peer};
 
 /// The maximum number of corrupt regions that a store lists.
 const LISTED_REGIONS_MAX: usize = 256;
 
-/// Leaders start to reject new data when the applier is this many ticks behind. The share of
-/// rejected writes then grows, so that clients back off gradually.
-const BUSY_START_TICKS: u64 = 20;
+/// A store whose applier is this many ticks behind gets no further leaders.
+const BEHIND_TICKS: u64 = 10;
 
-/// Leaders reject all new data when the applier is this many ticks behind.
-const BUSY_ALL_TICKS: u64 = 50;
+/// A store whose applier is this many ticks behind sheds its leaders.
+const STALLED_TICKS: u64 = 20;
+
+/// Leaders reject new data when the applier is this many ticks behind. The write rate keeps a
+/// working store from getting there.
+const REJECTION_TICKS: u64 = 50;
 
 /// A store's own view of its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,6 +62,8 @@ pub struct StoreHealth {
     pub is_backlogged: bool,
     /// Whether another store reports [`StoreStatus::has_light_clients`].
     pub others_have_light_clients: bool,
+    /// The bytes per second at which the store should admit writes, so that all replicas keep up.
+    pub write_limit: Option<u64>,
 }
 
 impl<A> Store<A> {
@@ -69,6 +74,7 @@ impl<A> Store<A> {
         problems.extend(self.resolver.problem(&self.cx));
 
         let partners = self.hibernator.partner_stores();
+        let mut others = self.cx.links.reachable_statuses(&self.cx.config, self.cx.ticks);
         StoreHealth {
             elections: self.elections,
             ticks: self.cx.ticks,
@@ -83,10 +89,8 @@ impl<A> Store<A> {
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
             is_backlogged: self.backlog.is_backlogged(),
-            others_have_light_clients: self
-                .cx
-                .links
-                .have_light_clients(&self.cx.config, self.cx.ticks),
+            others_have_light_clients: others.any(|(_, status)| status.has_light_clients),
+            write_limit: self.rates.limit(),
         }
     }
 
@@ -95,6 +99,7 @@ impl<A> Store<A> {
         self.apply_queue.tick(&self.cx, &self.merger, self.regions.installing_count() > 0);
         self.backlog.tick(&mut self.cx, !self.unpersisted.is_empty());
         self.tick_repairs();
+        self.rates.tick(&self.cx);
         self.publish_status();
 
         self.send_echoes();
@@ -108,16 +113,30 @@ impl<A> Store<A> {
 
     pub(super) fn publish_status(&mut self) {
         let is_backlogged = self.backlog.is_backlogged();
-        let is_applier_behind = self.apply_queue.lag(self.cx.ticks) > BUSY_START_TICKS;
+        let lag = self.apply_queue.lag(self.cx.ticks);
+        let is_too_slow = is_backlogged || lag > STALLED_TICKS || self.rates.is_slow();
+        let (write_share, disk_speed) = self.rates.announcement(&self.local_status);
         let corrupt = self.repairs.corrupt.iter().copied();
         let status = StoreStatus {
             disk_space: self.disk_space,
             is_backlogged,
-            avoids_leaders: self.shedding.is_requested || is_backlogged || is_applier_behind,
+            avoids_leaders: self.shedding.is_requested || is_too_slow,
             corrupt_regions: corrupt.take(LISTED_REGIONS_MAX).collect(),
             has_light_clients: self.local_status.has_light_clients,
+            is_applier_behind: lag > BEHIND_TICKS,
+            write_share,
+            disk_speed,
         };
         self.send_status(status);
+    }
+
+    /// Checks that a requested transferee could serve as soon as it leads. It must first apply its log.
+    pub(super) fn check_transferee(&self, leader: &Peer, to: PeerId) -> Result<(), RegionError> {
+        let status = leader.find(to.0).and_then(|member| self.cx.links.status(member.store_id));
+        if leader.is_leader() && status.is_some_and(|status| status.is_applier_behind) {
+            return Err(leader.busy(&format!("peer {to} has not applied its log")));
+        }
+        Ok(())
     }
 
     /// Checks that a leader and a quorum of its followers have room for a request that needs the
@@ -146,10 +165,7 @@ impl<A> Store<A> {
 
         // Commits and rollbacks are exempt, because they release locks.
         let delay = self.apply_queue.delay(self.cx.ticks);
-        if required == DiskSpace::Sufficient
-            && delay > BUSY_START_TICKS
-            && delay > self.rng.range(BUSY_START_TICKS..BUSY_ALL_TICKS)
-        {
+        if required == DiskSpace::Sufficient && delay > REJECTION_TICKS {
             return Err(leader.busy("the storage engine cannot keep up with writes"));
         }
 

@@ -194,6 +194,7 @@ impl<A> Store<A> {
             local_status: Default::default(),
             promises,
             full_followers: Default::default(),
+            rates: Default::default(),
             repairs: Default::default(),
             shedding: Default::default(),
             hibernator,

@@ -60,6 +60,10 @@ impl<A> Store<A> {
 
         let checked = self
             .check_removal(peer, &request.kind)
+            .and_then(|()| match request.kind {
+                RequestKind::TransferLeader { to } => self.check_transferee(peer, to),
+                _ => Ok(()),
+            })
             .and_then(|()| self.check_capacity(region_id, request.kind.required_space()));
         let admission = match checked {
             Ok(()) => self.dispatch(request)?,

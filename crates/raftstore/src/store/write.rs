@@ -4,6 +4,7 @@
 //!
 //! - `large_writes.rs` keeps large writes from delaying small ones.
 //! - `atomic_writes.rs` proposes a write to several regions in one log batch.
+//! - `rates.rs` finds the rate at which the engines of all replicas can follow this store's leaders.
 //! - `apply_queue.rs` limits the committed entries that wait in memory.
 //! - `backlog.rs` detects that this store cannot keep up with its log.
 //! - `full_followers.rs` suspends replication to stores that are full or backlogged.
@@ -15,3 +16,4 @@ pub(super) mod atomic_writes;
 pub(super) mod backlog;
 pub(super) mod full_followers;
 pub(super) mod large_writes;
+pub(super) mod rates;

@@ -125,6 +125,24 @@ fn overdue_truncations_share_one_engine_sync() {
     assert_eq!(engine_syncs(&cluster), syncs + 1);
 }
 
+#[test]
+fn truncation_forces_no_sync_while_the_engine_is_busy() {
+    let mut cluster = start(1, local_config());
+    let mut rate = engine::WriteRate::default();
+    rate.is_busy = true;
+    cluster.input(STORE, Input::WriteRate(rate));
+    ticks(&mut cluster, 5);
+    let initial = (base(&cluster, STORE), engine_syncs(&cluster));
+
+    load(&mut cluster, "a", 3);
+    ticks(&mut cluster, 200);
+    assert_eq!((base(&cluster, STORE), engine_syncs(&cluster)), initial);
+
+    cluster.input(STORE, Input::WriteRate(engine::WriteRate::default()));
+    ticks(&mut cluster, 5);
+    assert!(base(&cluster, STORE) > initial.0);
+}
+
 /// The second CompactLog command arrives while the first one waits. It must neither postpone the
 /// first one nor get lost.
 #[test]

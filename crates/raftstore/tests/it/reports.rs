@@ -165,6 +165,29 @@ fn large_region_splits_at_multiple_keys() {
 }
 
 #[test]
+fn limited_store_splits_at_twice_the_size_or_once_the_limit_ends() {
+    for (puts, splits_while_limited) in [(45, false), (100, true)] {
+        let config = StoreConfig { scan_bytes_per_tick: 1, ..split_config(300, 200) };
+        let mut cluster = Cluster::new(4, 1, 1, config);
+        cluster.run_until(220, "the size is known", |cluster| {
+            cluster.reports.get(&RegionId(1)).is_some_and(|report| report.approximate_size > 0)
+        });
+
+        let mut rate = engine::WriteRate::default();
+        rate.limit = Some(1 << 20);
+        cluster.input(StoreId(1), Input::WriteRate(rate));
+        for number in 0..puts {
+            must_put(&mut cluster, &format!("k{number:03}"), "123456");
+        }
+        ticks(&mut cluster, 30);
+        assert_eq!(!cluster.split_requests.is_empty(), splits_while_limited);
+
+        cluster.input(StoreId(1), Input::WriteRate(engine::WriteRate::default()));
+        cluster.run_until(30, "a split is requested", |cluster| !cluster.split_requests.is_empty());
+    }
+}
+
+#[test]
 fn region_splits_in_half_on_request() {
     let mut cluster = Cluster::new(5, 3, 3, config());
     for number in 0..40 {

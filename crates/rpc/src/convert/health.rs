@@ -79,6 +79,7 @@ fn problem_to_proto(problem: &Problem) -> store_health::Problem {
         count: problem.count,
         regions,
         clients: problem.clients.clone(),
+        bottleneck: problem.bottleneck.clone(),
     }
 }
 
@@ -86,6 +87,7 @@ fn problem_from_proto(encoded: &store_health::Problem) -> Problem {
     let mut problem = Problem::new(ProblemKind::from_name(&encoded.kind));
     problem.count = encoded.count;
     problem.clients.clone_from(&encoded.clients);
+    problem.bottleneck.clone_from(&encoded.bottleneck);
     problem.regions = encoded.regions.iter().copied().map(RegionId).collect();
     problem
 }
@@ -96,8 +98,13 @@ mod tests {
 
     #[test]
     fn health_round_trips() {
-        let problem =
-            |kind| store_health::Problem { clients: Vec::new(), kind, count: 2, regions: vec![3] };
+        let problem = |kind| store_health::Problem {
+            clients: Vec::new(),
+            bottleneck: Some("cpu".into()),
+            kind,
+            count: 2,
+            regions: vec![3],
+        };
         let health = StoreHealth {
             problems: ProblemKind::ALL.iter().map(|&(_, name)| problem(name.into())).collect(),
             has_prober: true,

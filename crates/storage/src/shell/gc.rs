@@ -36,6 +36,10 @@ const KEYS_PER_STEP: usize = 256;
 const RECORDS_PER_STEP: usize = 4096;
 const CHANGES_PER_PROPOSAL: usize = 2048;
 
+/// The factor by which a late pass raises these limits. Each step waits for a Raft round, so small
+/// steps cannot keep up with many concurrent writers.
+const LATE_FACTOR: usize = 8;
+
 /// One GC pass over a store's regions at given safe points.
 #[derive(Clone, Debug)]
 pub struct GcPass {
@@ -50,6 +54,8 @@ pub struct GcPass {
     previous: (SafePoints, RangeSet),
     /// The I/O since the last call to [`GcPass::take_cost`].
     cost: ScanCost,
+    /// The multiple of the limits that a step may use.
+    step_factor: usize,
 }
 
 /// A GC command that makes every replica raise all safe points, not only that of its keys.
@@ -72,6 +78,7 @@ impl GcPass {
             scanned_ranges: RangeSet::default(),
             previous: Default::default(),
             cost: ScanCost::default(),
+            step_factor: 1,
         }
     }
 
@@ -97,6 +104,11 @@ impl GcPass {
                 }
             }
         }
+    }
+
+    /// Makes the remaining steps larger, because garbage arrives faster than the pass deletes it.
+    pub fn set_late(&mut self) {
+        self.step_factor = LATE_FACTOR;
     }
 
     /// Returns the safe points of this pass.
@@ -184,8 +196,8 @@ impl GcPass {
             api: storage.ident().api,
             collect_at: if ctx.is_some() { safe_point.0 } else { 0 },
             revisit_at: safe_point.0,
-            records_max: RECORDS_PER_STEP,
-            keys_max: KEYS_PER_STEP,
+            records_max: self.step_factor * RECORDS_PER_STEP,
+            keys_max: self.step_factor * KEYS_PER_STEP,
         };
         let page = storage.scan_page(&scan, &*snapshot, &stored_range(range))?;
         self.cost += page.cost;
@@ -194,13 +206,13 @@ impl GcPass {
         if !page.keys.is_empty() {
             let Some(ctx) = ctx else { return Ok((0, end)) };
             let keys = page.keys.iter().map(|key| user_key(key)).collect::<Result<_>>()?;
-            let gc = Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL };
+            let gc = Gc { keys, safe_point, limit: self.step_factor * CHANGES_PER_PROPOSAL };
 
             // Once the command holds latches, its reads can no longer yield to those of clients.
             let prefetch = || engine::prefetch(&gc.keys, |key| gc.touch(&*snapshot, key));
             runtime::blocking::in_background(prefetch);
             drop(snapshot);
-            collect(storage, ctx, gc.keys, safe_point, &self.safe_points).await?;
+            collect(storage, ctx, gc, &self.safe_points).await?;
         }
 
         storage.inner().marks.lock().record(scan.garbage, &page);
@@ -282,17 +294,11 @@ fn user_key(stored: &[u8]) -> Result<Bytes> {
     }
 }
 
-/// Deletes the garbage versions of `keys`, using as many commands as needed.
-async fn collect(
-    storage: &Storage,
-    ctx: &RequestContext,
-    mut keys: Vec<Bytes>,
-    safe_point: TimeStamp,
-    all: &SafePoints,
-) -> Result<()> {
+/// Deletes the garbage versions of the keys in `gc`, using as many commands as needed.
+async fn collect(storage: &Storage, ctx: &RequestContext, gc: Gc, all: &SafePoints) -> Result<()> {
+    let Gc { mut keys, safe_point, limit } = gc;
     while !keys.is_empty() {
-        let command =
-            GcWithSafePoints(Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL }, all.clone());
+        let command = GcWithSafePoints(Gc { keys, safe_point, limit }, all.clone());
         keys = match storage.txn_write(ctx, command).await? {
             Ok(remaining_keys) => remaining_keys,
             Err(error) => return Err(Error::InvalidRequest(error.to_string())),

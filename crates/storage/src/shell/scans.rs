@@ -14,7 +14,8 @@ use crate::{
 
 impl Storage {
     /// Persists the progress of MVCC GC and of the TTL sweep, and flushes the write buffer on the
-    /// calling thread. Does no I/O if nothing has changed.
+    /// calling thread. Does no I/O if nothing has changed, or if the engine is busy and will soon
+    /// flush by itself.
     ///
     /// Call this method after a round, so that a restart does not repeat the round. Also call it
     /// before a round, because the next round must examine buffered writes again.
@@ -65,6 +66,7 @@ impl Storage {
         drop(writing);
 
         let progress = engine.progress();
-        if progress.durable < progress.written { engine.sync() } else { Ok(()) }
+        let needs_sync = progress.durable < progress.written && !engine.write_rate().is_busy;
+        if needs_sync { engine.sync() } else { Ok(()) }
     }
 }

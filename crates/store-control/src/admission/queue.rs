@@ -103,6 +103,11 @@ impl<T> Queue<T> {
         Ok(())
     }
 
+    /// Returns the request to serve next.
+    pub(super) fn peek(&self) -> Option<&Work> {
+        Some(&self.entries[&self.order.peek()?.id].work)
+    }
+
     /// Removes the request to serve next.
     pub(super) fn pop(&mut self) -> Option<(Work, T)> {
         let id = self.order.peek()?.id;

@@ -15,7 +15,7 @@ const BUSY: Load = Load {
     has_light_clients: false,
     disk_depth: None,
     burst_bytes: None,
-    is_flush_behind: false,
+    write_limit: None,
 };
 
 fn ms(millis: u64) -> Duration {
@@ -120,6 +120,77 @@ fn light_client_overtakes_a_backlog() {
         lane.serve(300);
         lane.push("light", Work { client: client(1, 2, None, ""), ..work(Kind::New, 0) });
         assert_eq!(lane.serve(1), ["light"]);
+    }
+}
+
+/// Runs closed loops of writes with these sizes for 20 s, under a limit of 1 MB/s. Returns the bytes
+/// per second of each loop, and its longest wait in milliseconds.
+fn run_limited(writers: &[(Kind, u64)]) -> Vec<(u64, u64)> {
+    let mut controller = Controller::<usize>::new(LIMITS);
+    let mut results = vec![(0, 0); writers.len()];
+    let mut arrivals = vec![None; writers.len()];
+
+    for now in (0..20_000).step_by(50) {
+        controller.tick(ms(now), Load { write_limit: Some(1_000_000), ..Load::default() });
+        let mut admitted = Vec::new();
+        for (id, &(kind, bytes)) in writers.iter().enumerate() {
+            if arrivals[id].is_some() {
+                continue;
+            }
+
+            arrivals[id] = Some(now);
+            let client = client(1, id as u16, None, "");
+            let mut write = Work { client, bytes, cost: 1 + bytes / COST_BYTES, ..work(kind, now) };
+            controller.observe(&mut write);
+            match controller.try_admit(Lane::Write, &write) {
+                Some(grant) => admitted.push((id, Ok(grant))),
+                None => controller.enqueue(at(now), Lane::Write, write, id).unwrap(),
+            }
+        }
+
+        admitted.extend(std::iter::from_fn(|| controller.next(at(now), Lane::Write)));
+        for (id, grant) in admitted {
+            controller.release(grant.unwrap(), None);
+            results[id].0 += writers[id].1 / 20;
+            results[id].1 = results[id].1.max(now - arrivals[id].take().unwrap());
+        }
+    }
+    results
+}
+
+#[test]
+fn heavy_writers_share_the_write_limit_and_others_do_not_wait_for_them() {
+    let heavy = (Kind::New, 100_000);
+    let results = run_limited(&[heavy, heavy, (Kind::New, 100), (Kind::Finishing, 100)]);
+    for (rate, wait) in &results[..2] {
+        assert!(rate.abs_diff(500_000) <= 10_000 && *wait <= 400, "{results:?}");
+    }
+    assert!(results[2].1 <= 200 && results[2].0 >= 1900 && results[3].1 == 0, "{results:?}");
+}
+
+#[test]
+fn write_that_exceeds_all_savings_still_starts() {
+    let [(rate, _)] = run_limited(&[(Kind::New, 2_000_000)])[..] else { unreachable!() };
+    assert_eq!(rate, 1_000_000);
+}
+
+#[test]
+fn long_wait_names_its_bottleneck() {
+    for (lane, load, bottleneck) in [
+        (Lane::Write, BUSY, Bottleneck::Cpu),
+        (Lane::Write, Load { write_limit: Some(1000), ..BUSY }, Bottleneck::DiskWrites),
+        (Lane::Read, Load::default(), Bottleneck::Cpu),
+        (Lane::Disk, BUSY, Bottleneck::DiskReads),
+    ] {
+        let mut controller = Controller::new(LIMITS);
+        controller.tick(ms(0), load);
+        let request = Work { bytes: 1000, ..work(Kind::New, 0) };
+        while controller.try_admit(lane, &request).is_some() {}
+        controller.enqueue(at(0), lane, request, ()).unwrap();
+
+        assert_eq!(controller.bottleneck(), None);
+        controller.tick(LONG_WAIT, load);
+        assert_eq!(controller.bottleneck(), Some(bottleneck), "{lane:?}");
     }
 }
 

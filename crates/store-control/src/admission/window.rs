@@ -58,8 +58,14 @@ pub struct Load {
     pub disk_depth: Option<u64>,
     /// The bytes that the disk writes without delaying other I/O, if the Raft log's writes are large.
     pub burst_bytes: Option<u64>,
-    /// Whether flushes are falling behind. The engine would soon delay the writes of all clients.
-    pub is_flush_behind: bool,
+    /// The bytes per second at which the engines of all replicas can follow the store's writes.
+    pub write_limit: Option<u64>,
+}
+
+impl Load {
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy_percent >= BUSY_PERCENT
+    }
 }
 
 /// A request's part of a window. The driver must release it.
@@ -218,7 +224,7 @@ impl Window {
         self.throughput = (self.throughput * period + released as f64) / (period + elapsed);
 
         let needed = (self.throughput * latency.as_secs_f64()) as u64;
-        let size = if load.busy_percent >= BUSY_PERCENT {
+        let size = if load.is_busy() {
             self.size * 3 / 4
         } else if peak >= self.size {
             self.size * 5 / 4
@@ -226,7 +232,7 @@ impl Window {
             self.size
         };
         self.size = size.max(needed).max(size_min);
-        if (load.has_light_clients || load.is_flush_behind)
+        if load.has_light_clients
             && let Some(bytes) = load.burst_bytes
         {
             // Large writes fill the disk rather than the threads, and lengthen every fsync.

@@ -191,6 +191,8 @@ pub struct Work {
     pub is_secondary: bool,
     /// The cost. See [`COST_BYTES`].
     pub cost: u64,
+    /// The size of a write, which counts towards the store's write limit.
+    pub bytes: u64,
     /// The monotonic time at which the store received the request.
     pub arrival: Duration,
     /// How long the client waits for this attempt, if it has said so.
@@ -212,6 +214,7 @@ impl Work {
             is_retry: false,
             is_secondary: false,
             cost: 1,
+            bytes: 0,
             arrival,
             timeout: None,
         }

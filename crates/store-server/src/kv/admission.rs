@@ -26,6 +26,7 @@ use store_control::{
 use tokio::sync::{Notify, oneshot};
 use types::{
     PeerId,
+    health::{Problem, ProblemKind},
     sync::{Mutex, MutexGuard},
 };
 
@@ -113,6 +114,12 @@ impl Admission {
         self.0.is_ticking.load(Ordering::Relaxed)
     }
 
+    /// See [`Controller::activate`].
+    pub(crate) fn activate(&self) {
+        let now = self.0.clock.monotonic();
+        self.activating(&mut self.0.state.lock(), |controller| controller.activate(now));
+    }
+
     /// See [`Controller::is_congested`].
     pub(super) fn is_congested(&self) -> bool {
         self.0.state.lock().controller.is_congested()
@@ -181,9 +188,13 @@ impl Admission {
         Ok(self.0.state.lock().controller.check_redirect(self.now(), work, leader)?)
     }
 
-    /// See [`Controller::overload`].
-    pub(crate) fn overload(&self) -> Option<Vec<String>> {
-        self.0.state.lock().controller.overload(self.0.clock.monotonic())
+    /// Describes the overload of the store, if it has lasted for several seconds.
+    pub(crate) fn overload(&self) -> Option<Problem> {
+        let controller = &self.0.state.lock().controller;
+        let mut problem = Problem::new(ProblemKind::Overloaded);
+        problem.clients = controller.overload(self.0.clock.monotonic())?;
+        problem.bottleneck = controller.bottleneck().map(|it| it.name().to_owned());
+        Some(problem)
     }
 
     pub(crate) fn statistics(&self, lane: Lane) -> Statistics {
@@ -206,7 +217,6 @@ impl Admission {
                 load.burst_bytes = pacer
                     .filter(|_| meter.fsync_bytes >= LARGE_FSYNC_BYTES)
                     .map(Pacer::burst_bytes);
-                load.is_flush_behind = pacer.is_some_and(Pacer::is_behind);
 
                 self.0.state.lock().controller.tick(now, load);
                 for lane in Lane::ALL {
@@ -333,10 +343,13 @@ impl LoadMeter {
             let bytes = (after.bytes - before.bytes) / (after.syncs - before.syncs);
             self.fsync_bytes = (3 * self.fsync_bytes + bytes) / 4;
         }
+
+        let health = storage.raft().health();
         Load {
             busy_percent: storage.raft().busy_percent() + self.apply_percent,
             fsync: self.fsync,
-            has_light_clients: storage.raft().health().others_have_light_clients,
+            has_light_clients: health.others_have_light_clients,
+            write_limit: health.write_limit,
             ..Load::default()
         }
     }

@@ -64,6 +64,7 @@ impl Call {
         work.start_ts = TimeStamp(start_ts);
         work.operation = xxh3_64_with_seed(key.map_or(&[], |key| key), start_ts);
         work.cost += bytes as u64 / COST_BYTES;
+        work.bytes = bytes as u64;
         if let Some(context) = context {
             apply_context(&mut work, context);
         }

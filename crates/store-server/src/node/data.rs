@@ -405,7 +405,12 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     let process_limit = runtime::platform::open_file_limit().unwrap_or(u64::MAX);
     let open_files = process_limit / 2 / (config.node.stores as u64).max(1);
 
+    // Other processes also use the machine's memory, so the store counts on half of its share.
+    let memory = Machine::detect().memory.map_or(0, |memory| memory.0);
+    let share = memory / (config.node.stores as u64).max(1);
+
     engine::Options {
+        page_cache_bytes: share.saturating_sub(config.memory.limit.0) / 2,
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
         index_bytes: config.memory.indexes().0,

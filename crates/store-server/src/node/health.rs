@@ -100,9 +100,7 @@ impl Health {
                 problems.push(Problem::new(ProblemKind::OldLocks));
             }
         }
-        if let Some(clients) = self.admission.overload() {
-            let mut problem = Problem::new(ProblemKind::Overloaded);
-            problem.clients = clients;
+        if let Some(problem) = self.admission.overload() {
             report.problems.get_or_insert_default().push(problem);
         }
         report
@@ -159,6 +157,10 @@ impl HealthWatcher {
             ticks.tick().await;
             let now = self.process.clock.monotonic();
             let sample = self.sample(now, &mut fsyncs);
+
+            if sample.raftstore.write_limit.is_some() {
+                self.health.admission.activate();
+            }
 
             // Optional work would take the CPU time that ends an overload.
             let is_recovering = self.health.admission.is_recovering();

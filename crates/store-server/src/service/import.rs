@@ -177,8 +177,9 @@ impl ImportService {
         let received_ts = self.timestamp().await?;
         while let Some(chunk) = upload.next_chunk().await? {
             let admission = self.kv.reads().admission();
-            let cost = 1 + prost::Message::encoded_len(&chunk) as u64 / COST_BYTES;
-            let mut work = Work { cost, ..admission.work(Kind::Background) };
+            let bytes = prost::Message::encoded_len(&chunk) as u64;
+            let cost = 1 + bytes / COST_BYTES;
+            let mut work = Work { cost, bytes, ..admission.work(Kind::Background) };
             admission.observe(&mut work);
             let _ticket = admission.admit_write(&work).await?;
 

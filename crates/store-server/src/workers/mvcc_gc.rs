@@ -91,8 +91,12 @@ async fn finish_pass(
     let mut total_keys = 0;
     let mut total_cost = ScanCost::default();
 
+    throttle.start_round();
     throttle.checkpoint(storage)?;
     while !pass.is_finished() {
+        if throttle.is_late() {
+            pass.set_late();
+        }
         let (keys, cost) = scanning(next_page(storage, pass)).await?;
         total_keys += keys;
         total_cost += cost;

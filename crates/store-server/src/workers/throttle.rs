@@ -27,6 +27,8 @@ pub(crate) struct Throttle {
     scans: RateLimiter,
     writes: RateLimiter,
     last_checkpoint: Duration,
+    /// The start of the current round, and the time from which that round is late.
+    round: (Duration, Duration),
 }
 
 impl Throttle {
@@ -40,8 +42,22 @@ impl Throttle {
             scans,
             writes,
             last_checkpoint: clock.monotonic(),
+            round: (clock.monotonic(), Duration::MAX),
             clock,
         }
+    }
+
+    /// Starts a round that should end before the next one is due. It is late after half as much time
+    /// as has passed since the start of the last one.
+    pub(super) fn start_round(&mut self) {
+        let now = self.clock.monotonic();
+        let (last_start, _) = self.round;
+        self.round = (now, now + (now - last_start) / 2);
+    }
+
+    /// Returns whether the round must stop yielding to clients, because they would fill the disk.
+    pub(super) fn is_late(&self) -> bool {
+        self.clock.monotonic() >= self.round.1
     }
 
     /// Persists the progress of scans. Call this method before and after a round.
@@ -57,7 +73,9 @@ impl Throttle {
         }
 
         self.wait(cost).await;
-        self.admission.yield_to_clients().await;
+        if !self.is_late() {
+            self.admission.yield_to_clients().await;
+        }
         Ok(())
     }
 
@@ -138,6 +156,21 @@ mod tests {
             clock.advance(delay);
             assert_eq!(throttle.delay(cost), expected);
         }
+    }
+
+    #[test]
+    fn round_is_late_after_half_of_the_last_interval() {
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let config = LiveConfig::new("store", Arc::default());
+        let mut throttle = Throttle::new(config, Admission::for_test(clock.clone()), clock.clone());
+        clock.advance(Duration::from_secs(600));
+        assert!(!throttle.is_late());
+
+        throttle.start_round();
+        clock.advance(Duration::from_secs(299));
+        assert!(!throttle.is_late());
+        clock.advance(Duration::from_secs(1));
+        assert!(throttle.is_late());
     }
 
     #[tokio::test(start_paused = true)]

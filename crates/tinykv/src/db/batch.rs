@@ -96,7 +96,7 @@ impl Batch {
             return self.store.check_open();
         }
         let changes = std::mem::take(&mut self.changes);
-        self.store.write(Written::keys(changes.keys()), transaction, async |storage| {
+        self.store.write(Written::keys(changes.keys()), self.bytes, transaction, async |storage| {
             storage.local_write(changes).await
         })
     }

@@ -11,6 +11,7 @@ use types::{ApiMode, Bytes, Code, RegionError, limits, sync::RwLock};
 use super::{
     Snapshot,
     history::Written,
+    pacing::Pacing,
     rounds::{Priority, Reads, Rounds},
     snapshot::OpenSnapshots,
 };
@@ -31,6 +32,7 @@ pub(super) struct Store {
     writers: Writers,
     /// Each operation holds the read lock, so closing waits for the operations in flight.
     storage: RwLock<Option<Storage>>,
+    pacing: Pacing,
     pub(super) rounds: Rounds,
     pub(super) snapshots: OpenSnapshots,
 }
@@ -41,6 +43,7 @@ impl Store {
             api: storage.ident().api,
             writers,
             storage: RwLock::new(Some(storage)),
+            pacing: Pacing::new(),
             rounds: Rounds::default(),
             snapshots: OpenSnapshots::default(),
         }
@@ -79,15 +82,18 @@ impl Store {
         })
     }
 
-    /// Runs `write`, which must change no other keys than `written`. Returns when the changes are
-    /// durable and visible. A transaction passes its reads, which are validated first.
+    /// Runs `write`, which adds about `bytes` bytes and must change no other keys than `written`.
+    /// Returns when the changes are durable and visible. A transaction passes its reads, which are
+    /// validated first.
     pub(super) fn write<T>(
         &self,
         written: Written,
+        bytes: usize,
         transaction: Option<(Reads<'_>, Option<&Priority>)>,
         write: impl AsyncFnOnce(&Storage) -> storage::Result<T>,
     ) -> Result<T> {
         self.with_storage(|storage| {
+            self.pacing.wait(storage, bytes as u64);
             let _permit = match transaction {
                 Some((reads, priority)) => self.rounds.commit(storage, written, reads, priority)?,
                 None => self.rounds.join(storage, written)?,

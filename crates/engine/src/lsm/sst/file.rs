@@ -1,7 +1,7 @@
 //! The I/O of an SST. A read tries the page cache first. All I/O that reaches the disk passes the
 //! pacer, and background work keeps cold data out of the page cache.
 
-use std::{cell::Cell, io, ops::Range, sync::Arc};
+use std::{io, ops::Range, sync::Arc};
 
 use runtime::{File, fs::Cached, pool};
 use types::Bytes;
@@ -14,11 +14,6 @@ use crate::{
     pacer::{CHUNK_BYTES_MAX, Class, SLOT_BYTES, Slots},
     prefetch,
 };
-
-thread_local! {
-    /// The bytes that this thread has read past the page cache.
-    static DIRECT_BYTES: Cell<u64> = const { Cell::new(0) };
-}
 
 /// Determines where a block is cached.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -128,7 +123,6 @@ impl Sst {
             slots.count_read(end - start);
 
             let read = if class != Class::Request && cached == Cached::Miss {
-                DIRECT_BYTES.set(DIRECT_BYTES.get() + (end - start));
                 file.read_direct(buffer, start)
             } else {
                 file.read_exact_at(buffer, start)
@@ -224,13 +218,18 @@ pub(in crate::lsm) struct PacedFile {
     pacer: Arc<Pacer>,
     class: Class,
     len: u64,
-    /// The thread's [`DIRECT_BYTES`] when the file was created.
-    direct_bytes_before: u64,
+    /// Whether to keep the file out of the page cache.
+    is_cold: bool,
 }
 
 impl PacedFile {
-    pub(in crate::lsm) fn new(file: Arc<dyn File>, pacer: Arc<Pacer>, class: Class) -> PacedFile {
-        PacedFile { file, pacer, class, len: 0, direct_bytes_before: DIRECT_BYTES.get() }
+    pub(in crate::lsm) fn new(
+        file: Arc<dyn File>,
+        pacer: Arc<Pacer>,
+        class: Class,
+        is_cold: bool,
+    ) -> PacedFile {
+        PacedFile { file, pacer, class, len: 0, is_cold }
     }
 
     /// Moves all whole slots from `buffer` to the file, so that no page is written twice.
@@ -247,7 +246,7 @@ impl PacedFile {
         }
         buffer.drain(..buffer.len() - rest.len());
 
-        if self.is_cold() {
+        if self.is_cold {
             self.file.evict_from(0);
         }
         Ok(())
@@ -258,14 +257,5 @@ impl PacedFile {
         self.drain(buffer)?;
         self.file.write_all_at(buffer, self.len)?;
         Ok(self.file)
-    }
-
-    /// Returns whether the new data would displace more useful data from the page cache. The output
-    /// of a compaction is as cold as its input.
-    fn is_cold(&self) -> bool {
-        match self.class {
-            Class::Compaction => DIRECT_BYTES.get() > self.direct_bytes_before + self.len / 2,
-            _ => self.pacer.is_short_of_memory(),
-        }
     }
 }

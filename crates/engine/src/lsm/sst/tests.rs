@@ -32,7 +32,7 @@ fn build(entries: &[Entry], codec: Codec, block_bytes: usize) -> Vec<u8> {
     let fs = SimFs::new();
     let pacer = crate::Pacer::new(Arc::new(runtime::sim::SimClock::new(std::time::Duration::ZERO)));
     let mut builder = Builder::new(
-        PacedFile::new(fs.open(Path::new(PATH)).unwrap(), pacer.into(), Class::Compaction),
+        PacedFile::new(fs.open(Path::new(PATH)).unwrap(), pacer.into(), Class::Compaction, false),
         Identity { id: 1, ..Identity::default() },
         &encryption::Keyring::default(),
         CF,

@@ -31,9 +31,10 @@ const FORGET_TICKS: u64 = 6000;
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     links: BTreeMap<StoreId, Link>,
-    /// The recent statuses. They are not part of [`Link`], because every Ready scans them, and this
-    /// map is usually empty.
+    /// The recent statuses. An idle and healthy store sends none.
     statuses: BTreeMap<StoreId, ReceivedStatus>,
+    /// Whether any status lacks capacity. Every Ready needs to know that.
+    has_full_store: bool,
 }
 
 #[derive(Debug, Default)]
@@ -121,7 +122,7 @@ impl Links {
         expected.into_iter().filter(is_down).collect()
     }
 
-    /// Returns the status of another store, or `None` if that store is not known to be impaired.
+    /// Returns the status of another store, or `None` if that store has nothing to report.
     pub(crate) fn status(&self, store: StoreId) -> Option<&StoreStatus> {
         self.statuses.get(&store).map(|remote| &remote.status)
     }
@@ -134,7 +135,12 @@ impl Links {
     /// Returns whether every other store takes all writes.
     #[inline]
     pub(crate) fn all_have_capacity(&self) -> bool {
-        self.statuses.values().all(|remote| remote.status.capacity() == DiskSpace::Sufficient)
+        !self.has_full_store
+    }
+
+    fn find_full_store(&mut self) {
+        let mut capacities = self.statuses.values().map(|remote| remote.status.capacity());
+        self.has_full_store = capacities.any(|capacity| capacity < DiskSpace::Sufficient);
     }
 
     /// Returns whether another store avoids leaders, or did so within [`SETTLE_TICKS`].
@@ -142,10 +148,14 @@ impl Links {
         self.statuses.get(&store).is_some_and(|remote| now < remote.accepts_leaders_at)
     }
 
-    /// Returns whether a reachable store serves light clients beside heavy ones.
-    pub(crate) fn have_light_clients(&self, config: &StoreConfig, now: u64) -> bool {
-        let mut stores = self.statuses.iter().filter(|(_, it)| it.status.has_light_clients);
-        stores.any(|(store, _)| self.is_reachable(config, now, *store))
+    /// Returns the statuses of the reachable stores.
+    pub(crate) fn reachable_statuses(
+        &self,
+        config: &StoreConfig,
+        now: u64,
+    ) -> impl Iterator<Item = (StoreId, &StoreStatus)> {
+        let statuses = self.statuses.iter().map(|(store, remote)| (*store, &remote.status));
+        statuses.filter(move |(store, _)| self.is_reachable(config, now, *store))
     }
 
     pub(crate) fn record_status(&mut self, from: StoreId, status: StoreStatus, now: u64) {
@@ -155,6 +165,7 @@ impl Links {
         }
         remote.status = status;
         remote.age = 0;
+        self.find_full_store();
     }
 
     /// Ages and expires the statuses. Call it once per tick.
@@ -167,6 +178,7 @@ impl Links {
             }
             remote.age < EXPIRY_TICKS && ticks_since_contact < FORGET_TICKS
         });
+        self.find_full_store();
     }
 
     /// Records the response to the echo that left at the tick `sent`.

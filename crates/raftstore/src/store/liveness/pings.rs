@@ -3,7 +3,7 @@
 //! | message | interval | recipients |
 //! |---|---|---|
 //! | `Renew` | `ping_ticks` | the stores that share a hibernated region |
-//! | `Status` | `ping_ticks`, while impaired | the stores with recent contact |
+//! | `Status` | `ping_ticks`, while impaired or busy | the stores with recent contact |
 //! | `Echo` | [`ECHO_TICKS`] | the stores that share any region |
 //!
 //! The messages stay separate because their recipients differ, and earlier releases expect them.
@@ -46,8 +46,8 @@ impl<A> Store<A> {
     /// recovery is sent only once, because the previous status expires even if that message is
     /// lost.
     pub(crate) fn send_status(&mut self, status: StoreStatus) {
-        let is_impaired = status != StoreStatus::default();
-        if (is_impaired && self.is_ping_due()) || status != self.local_status {
+        let is_notable = status != StoreStatus::default();
+        if (is_notable && self.is_ping_due()) || status != self.local_status {
             for store in self.cx.links.recent_contacts(self.cx.ticks) {
                 self.cx.send_to_store(store, MessageBody::Status(status.clone()));
             }

@@ -2,8 +2,9 @@
 //!
 //! The Raft log is the engine's WAL, so an applied entry may be discarded only after its writes are
 //! durable in the engine. Syncing the engine can force a memtable flush, which creates small SSTs.
-//! A truncation therefore waits for the engine to flush by itself. It forces a sync only after
-//! [`StoreConfig::log_gc_ticks`](crate::StoreConfig), or when the log is close to its limit.
+//! A truncation therefore waits for the engine to flush by itself. It forces a sync only when the log
+//! is close to its limit, or after [`StoreConfig::log_gc_ticks`](crate::StoreConfig) if the engine is
+//! not busy.
 
 use std::collections::{VecDeque, hash_map::Entry};
 
@@ -84,6 +85,7 @@ impl Truncations {
     pub(crate) fn tick<A>(
         &mut self,
         cx: &mut Context<A>,
+        is_engine_busy: bool,
         after_sync: &mut Vec<AfterSync>,
     ) -> Result<()> {
         if self.queue.is_empty() {
@@ -113,9 +115,10 @@ impl Truncations {
             }
         }
 
-        let is_urgent = super::gc::is_urgent(cx);
-        let timeout = if is_urgent { 0 } else { u64::from(cx.config.log_gc_ticks) };
-        let is_overdue = self.queue.front().is_some_and(|(since, _)| cx.ticks >= since + timeout);
+        let timeout = u64::from(cx.config.log_gc_ticks);
+        let is_overdue = self.queue.front().is_some_and(|(since, _)| {
+            super::gc::is_urgent(cx) || (!is_engine_busy && cx.ticks >= since + timeout)
+        });
         if is_overdue && self.forced.is_empty() {
             sometimes!("store: log truncation forces an engine sync");
             // The sync covers all writes so far, so it serves the whole queue.

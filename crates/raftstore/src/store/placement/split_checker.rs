@@ -4,6 +4,10 @@
 //! `peer/size.rs` decides whether a region needs a check or a scan. Both read the engine, so they
 //! run as background jobs (`split_check.rs`). Regions are measured even if automatic splits are
 //! disabled, because the scheduler balances and merges regions by size.
+//!
+//! While writes are limited, measurements would take the disk from them, and the engine's estimates
+//! include much garbage. Scans then slow down. A check waits until a whole region's worth has been
+//! written, and reads the region only if the estimate is twice the limits.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +25,9 @@ use crate::{
 /// The scheduler cannot merge the region until then.
 const UNKNOWN_DIVISOR: u32 = 10;
 
+/// While writes are limited, scans get this fraction (1/n) of their throttled budget.
+const LIMITED_SCAN_DIVISOR: u64 = 4;
+
 /// The split checks of a store.
 #[derive(Debug, Default)]
 pub(crate) struct SplitChecker {
@@ -31,6 +38,11 @@ pub(crate) struct SplitChecker {
     /// Regions that are queued for a split check.
     to_check: BTreeSet<RegionId>,
     scans: ScanQueue,
+    /// The last value of [`Input::ThrottleScans`](crate::store::Input::ThrottleScans).
+    is_throttled: bool,
+    are_writes_limited: bool,
+    /// The regions whose running check has doubled limits.
+    doubled: BTreeSet<RegionId>,
     /// The number of running split checks, including scans.
     checking: usize,
 }
@@ -59,7 +71,7 @@ impl SplitChecker {
 
     /// Slows down scans, but not the checks that split growing regions.
     pub(crate) fn throttle_scans(&mut self, is_throttled: bool) {
-        self.scans.is_throttled = is_throttled;
+        self.is_throttled = is_throttled;
     }
 
     /// Marks the regions that overlap `range`, whose data was deleted without a Raft entry.
@@ -74,8 +86,10 @@ impl SplitChecker {
 
     /// Queues the marked regions once per check interval, and starts the scans that the budget
     /// allows.
-    pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>) {
+    pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>, are_writes_limited: bool) {
         let config = &cx.config;
+        self.are_writes_limited = are_writes_limited;
+        self.scans.is_throttled = self.is_throttled || are_writes_limited;
 
         // An interval of 0 never elapses.
         let has_elapsed = |ticks: u32| cx.ticks.checked_rem(ticks.into()) == Some(0);
@@ -96,6 +110,8 @@ impl SplitChecker {
                     self.scans.push(*region_id, urgency, peer.size.expected_bytes());
                 }
                 let is_due = peer.size.is_due(&config.split);
+                let may_check =
+                    may_check && (!are_writes_limited || peer.size.may_have_doubled(&config.split));
                 if is_due && may_check {
                     self.to_check.insert(*region_id);
                 }
@@ -103,7 +119,8 @@ impl SplitChecker {
             });
         }
 
-        self.scans.tick(config.scan_bytes_per_tick);
+        let divisor = if are_writes_limited { LIMITED_SCAN_DIVISOR } else { 1 };
+        self.scans.tick(config.scan_bytes_per_tick / divisor);
         self.check_next(cx);
     }
 
@@ -123,8 +140,14 @@ impl SplitChecker {
             let region = &cx.peers[&region_id].region;
             let epoch = region.epoch;
             let range = region.range.clone();
-            let has_limits = cx.config.split_check_ticks != 0;
-            let limits = if has_limits { cx.config.split } else { SplitLimits::NONE };
+            let limits = match kind {
+                _ if cx.config.split_check_ticks == 0 => SplitLimits::NONE,
+                SplitCheckKind::Limits if self.are_writes_limited => {
+                    self.doubled.insert(region_id);
+                    cx.config.split.doubled()
+                }
+                _ => cx.config.split,
+            };
             cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind, limits }));
         }
     }
@@ -171,6 +194,7 @@ impl SplitChecker {
         version: u64,
         check: SplitCheck,
     ) -> bool {
+        let was_doubled = self.doubled.remove(&region_id);
         let Some(peer) = cx.peers.get_mut(&region_id) else { return false };
 
         // `kind` is `None` if the result is out of date.
@@ -181,6 +205,10 @@ impl SplitChecker {
 
         let is_measurement = kind.is_some_and(|kind| kind != SplitCheckKind::Half);
         let should_report = is_measurement && peer.size.record(&check);
+        if was_doubled && is_measurement {
+            // A check with doubled limits finds no split keys for a region that is slightly too large.
+            peer.size.check_against(&cx.config.split, &check);
+        }
         // A region that is too large stays due until it splits, because the scheduler may fail to
         // allocate IDs this time.
         self.mark_if_due(&cx.config, peer);

@@ -1,5 +1,6 @@
 //! Stores whose applier or engine cannot keep up.
 
+use raftstore::store::Input;
 use types::RegionError;
 
 use super::*;
@@ -43,7 +44,7 @@ fn log_is_bounded_while_the_engine_cannot_sync() {
 }
 
 #[test]
-fn writers_are_rejected_gradually_while_reads_continue() {
+fn writers_are_rejected_after_a_long_stall_while_reads_continue() {
     let mut cluster = cluster(1);
     cluster.stalled.extend(ALL);
     let mut count_rejected = |puts: usize| {
@@ -52,14 +53,83 @@ fn writers_are_rejected_gradually_while_reads_continue() {
         };
         (0..puts).map(|_| try_put(&mut cluster, "a")).filter(is_busy).count()
     };
-    assert_eq!(count_rejected(20), 0);
-    assert!((5..28).contains(&count_rejected(32)));
+    assert_eq!(count_rejected(50), 0);
+    count_rejected(2);
     assert_eq!(count_rejected(80), 80);
 
     assert_eq!(must_get(&mut cluster, "x").unwrap(), "old");
     assert_eq!(leaders_on(&cluster, LEADER), KEYS.len());
     cluster.stalled.clear();
     must_put(&mut cluster, "a", "resumed");
+}
+
+/// Sets the limit and the disk speed that the engine of `store` reports.
+fn set_rate(cluster: &mut Cluster, store: StoreId, limit: Option<u64>, disk_speed: Option<u64>) {
+    let mut rate = engine::WriteRate::default();
+    rate.limit = limit;
+    rate.disk_speed = disk_speed;
+    cluster.input(store, Input::WriteRate(rate));
+}
+
+/// Writes to all regions for a while, and returns the write limit of each store in kB/s.
+fn write_limits(cluster: &mut Cluster) -> [Option<u64>; 3] {
+    for _ in 0..40 {
+        overwrite(cluster, 1);
+        ticks(cluster, 1);
+    }
+    let limit = |store| cluster.nodes[&store].store.health().write_limit;
+    ALL.map(|store| limit(store).map(|limit| (limit + 500) / 1000))
+}
+
+#[test]
+fn leaders_share_the_rate_of_their_slowest_follower() {
+    let mut cluster = cluster(1);
+    assert_eq!(write_limits(&mut cluster), [None; 3]);
+
+    // The idle stores report no speed, and are no reason to ignore the busy one.
+    set_rate(&mut cluster, THIRD, Some(8000), Some(1000));
+    assert_eq!(write_limits(&mut cluster), [Some(8), None, Some(8)]);
+
+    move_leader(&mut cluster, "a", SECOND);
+    move_leader(&mut cluster, "h", SECOND);
+    let halves = write_limits(&mut cluster);
+    assert!(halves.iter().all(|limit| matches!(limit, Some(4 | 5))), "{halves:?}");
+
+    set_rate(&mut cluster, THIRD, None, Some(1000));
+    assert_eq!(write_limits(&mut cluster), [None; 3]);
+}
+
+#[test]
+fn only_a_much_slower_disk_loses_its_leaders_and_limits_no_other_store() {
+    let mut cluster = cluster(1);
+    set_rate(&mut cluster, LEADER, Some(8000), Some(1000));
+    for (speed, leaders) in [(4000, KEYS.len()), (6000, 0)] {
+        set_rate(&mut cluster, SECOND, None, Some(speed));
+        set_rate(&mut cluster, THIRD, None, Some(speed));
+        ticks(&mut cluster, 100);
+        assert_eq!(leaders_on(&cluster, LEADER), leaders);
+    }
+    assert_eq!(write_limits(&mut cluster)[1..], [None; 2]);
+}
+
+#[test]
+fn leader_moves_only_to_a_replica_that_has_applied_its_log() {
+    let mut cluster = cluster(1);
+    cluster.stalled.insert(THIRD);
+    overwrite(&mut cluster, 1);
+    ticks(&mut cluster, 15);
+
+    let (leader, region) = cluster.leader_of(b"a").unwrap();
+    let to = region.peer_on(THIRD).unwrap().id;
+    let token = cluster.request(leader, &region, RequestKind::TransferLeader { to });
+    let outcome = outcome(&mut cluster, token);
+    assert!(
+        matches!(outcome, Some(Outcome::Error(RegionError::ServerIsBusy { .. }))),
+        "{outcome:?}"
+    );
+
+    cluster.stalled.clear();
+    move_leader(&mut cluster, "a", THIRD);
 }
 
 #[test]

@@ -1,0 +1,334 @@
+//! Derives the rate at which the engine can accept writes, from the progress of its flushes and
+//! compactions. See docs/internals/decisions/0024-write-rate.md.
+//!
+//! The *capacity* is the rate that compactions can follow for good. The *debt* is the work that they
+//! owe, as a multiple of a target. The limit is the capacity divided by the debt. Writers at the
+//! limit therefore hold the debt near 1, and an error in the capacity only shifts that level.
+//!
+//! The engine delays no write for this limit. The store applies it before Raft.
+
+use std::time::Duration;
+
+use types::KeyRange;
+
+use super::{
+    planner::{Load, TIER_RUNS_MIN, sweep_threshold},
+    runs::{self, Runs},
+};
+use crate::{ColumnFamily, Options, PerCf, Result, WriteRate};
+
+/// Flushes and compactions report their progress in chunks of this size. Smaller jobs report none,
+/// because they measure the latency of fsyncs instead of the bandwidth.
+const CHUNK_BYTES: u64 = 256 << 10;
+
+/// The speed of compactions is the average over about this much of their running time.
+const SPEED_PERIOD: Duration = Duration::from_secs(10);
+
+/// A flush has no speed before this age. A fast disk has finished it by then.
+const FLUSH_GRACE: Duration = Duration::from_millis(250);
+
+/// The speed of the last flush describes the disk for this long.
+const FLUSH_SPEED_EXPIRY: Duration = Duration::from_secs(120);
+
+/// A healthy store compacts at least at this fraction (1/n) of the speed of its flushes.
+const COMPACTION_SLOWDOWN_MAX: f64 = 3.0;
+
+/// A quiet engine accepts this many write buffers without a limit.
+const BURST_BUFFERS: u64 = 10;
+
+/// The target for the debt in space: a fraction (1/n) of the bottom run, or a few write buffers.
+const SPACE_TARGET_DIVISOR: u64 = 8;
+const SPACE_TARGET_BUFFERS: u64 = 3;
+
+/// A smaller debt sets no limit.
+const DEBT_MIN: f64 = 0.1;
+
+/// The debt changes in jumps, so the limit follows its average over the compaction of this many SSTs.
+const SMOOTHING_SSTS: u64 = 2;
+
+/// How far that average may lag behind a rising debt. One flush raises the debt by less.
+const SMOOTHING_LAG_MAX: f64 = 0.4;
+
+/// The work that the compactions of one column family owe.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Debt {
+    /// The larger of the debts in space and in runs.
+    level: f64,
+    /// The bytes that compactions read per flushed byte, at a debt of 1.
+    cost: f64,
+    /// The size of the column family.
+    bytes: u64,
+}
+
+impl Debt {
+    /// `runs_max` is the number of upper runs above which a tier compaction starts.
+    pub(super) fn of(runs: &Runs, runs_max: usize, options: &Options) -> Result<Debt> {
+        let all = KeyRange::all();
+        let lower = runs.bottom().size(&all)?.bytes;
+        let upper = runs::size(runs.upper(), &all)?.bytes;
+        let threshold = sweep_threshold(lower, Load::Busy, options);
+        let target =
+            (lower / SPACE_TARGET_DIVISOR).max(SPACE_TARGET_BUFFERS * options.memtable_bytes);
+        let in_space = upper.saturating_sub(threshold) as f64 / target as f64;
+        // A sweep gets cheaper as the excess grows, and the end of a burst must not stop writers.
+        let in_space = in_space.min((1.0 + in_space) / 2.0);
+
+        let ordinary = ordinary_runs(runs_max);
+        let in_runs = 2.0 * runs.upper().len().saturating_sub(ordinary) as f64 / ordinary as f64;
+
+        // A sweep reaches each partition when it has twice the average share of the upper data.
+        let per_cycle = 2.0 * (threshold + target) as f64;
+        let sweep_cost = 1.0 + lower as f64 / per_cycle;
+
+        // This approximates the rewrites that `tier_rewrites_grow_logarithmically` counts.
+        let runs_max = runs_max as f64;
+        let flushes = per_cycle / options.memtable_bytes as f64;
+        let tier_cost = (2.0 * (flushes / runs_max).log(runs_max)).max(0.0);
+
+        Ok(Debt {
+            level: in_space.max(in_runs),
+            cost: sweep_cost + tier_cost,
+            bytes: lower + upper,
+        })
+    }
+}
+
+/// Returns the number of upper runs that are no debt. Some arrive during each tier compaction.
+fn ordinary_runs(runs_max: usize) -> usize {
+    runs_max + TIER_RUNS_MIN
+}
+
+/// Returns the number of upper runs beyond a debt of 2, at which flushes wait. That bounds the cost
+/// of a read if writers ignore the limit.
+pub(super) fn excess_runs(runs: &Runs, runs_max: usize) -> usize {
+    runs.upper().len().saturating_sub(2 * ordinary_runs(runs_max))
+}
+
+/// Adds up the progress of a job until it fills a chunk.
+#[derive(Debug, Default)]
+pub(super) struct Chunk(u64);
+
+impl Chunk {
+    pub(super) fn add(&mut self, bytes: u64) -> Option<u64> {
+        self.0 += bytes;
+        (self.0 >= CHUNK_BYTES).then(|| std::mem::take(&mut self.0))
+    }
+}
+
+/// A flush in progress.
+#[derive(Clone, Copy, Debug)]
+struct Flush {
+    started_at: Duration,
+    bytes: u64,
+    written: u64,
+}
+
+/// The measurements of one engine. The caller supplies the time.
+#[derive(Debug)]
+pub(super) struct Meter {
+    debts: PerCf<Debt>,
+    average_debt: f64,
+    smoothing_bytes: u64,
+    /// The decaying sums of the bytes that compactions have read, and of the seconds that took.
+    compacted: (f64, f64),
+    /// The time of the last progress of any compaction.
+    compacted_at: Duration,
+    flush: Option<Flush>,
+    /// The speed of the last large flush, and the time at which it ended.
+    last_flush: Option<(f64, Duration)>,
+    /// A smaller flush spends too much of its time in fsyncs to show the speed of the disk.
+    large_flush_bytes: u64,
+    burst_bytes: u64,
+    /// The capacity of the write buffer that was flushed since the engine was last quiet.
+    flushed_bytes: u64,
+}
+
+impl Meter {
+    pub(super) fn new(options: &Options) -> Meter {
+        Meter {
+            debts: PerCf::default(),
+            average_debt: 0.0,
+            smoothing_bytes: SMOOTHING_SSTS * options.sst_bytes,
+            compacted: (0.0, 0.0),
+            compacted_at: Duration::ZERO,
+            flush: None,
+            last_flush: None,
+            large_flush_bytes: options.memtable_bytes / 4,
+            burst_bytes: BURST_BUFFERS * options.memtable_bytes,
+            flushed_bytes: 0,
+        }
+    }
+
+    /// Returns the current debt of the column family that owes most.
+    pub(super) fn debt(&self) -> f64 {
+        self.debts.iter().map(|debt| debt.level).fold(0.0, f64::max)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.flush.is_some() || self.debt() > 0.0
+    }
+
+    pub(super) fn set_debt(&mut self, now: Duration, cf: ColumnFamily, debt: Debt) {
+        if self.debt() == 0.0 {
+            self.compacted_at = now;
+        }
+        self.debts[cf as usize] = debt;
+        self.average_debt = self.average_debt.max(self.debt() - SMOOTHING_LAG_MAX);
+    }
+
+    /// Drops a debt that no compaction can pay, for example because the disk is full.
+    pub(super) fn forgive(&mut self, cf: ColumnFamily) {
+        self.debts[cf as usize].level = 0.0;
+    }
+
+    /// Records that a compaction, which started at `started_at`, has read another chunk.
+    pub(super) fn on_compacted(&mut self, now: Duration, started_at: Duration, bytes: u64) {
+        // Parallel compactions share the time.
+        let elapsed = now.saturating_sub(started_at.max(self.compacted_at));
+        self.compacted_at = self.compacted_at.max(now);
+
+        let decay = (-elapsed.div_duration_f64(SPEED_PERIOD)).exp();
+        let (total_bytes, seconds) = self.compacted;
+        self.compacted =
+            (total_bytes * decay + bytes as f64, seconds * decay + elapsed.as_secs_f64());
+
+        let weight = (bytes as f64 / self.smoothing_bytes as f64).min(1.0);
+        self.average_debt += (self.debt() - self.average_debt) * weight;
+    }
+
+    /// Records the start of a flush of `bytes` bytes, which took `buffered_bytes` of the write buffer.
+    /// `load` is the load before that flush.
+    pub(super) fn start_flush(
+        &mut self,
+        now: Duration,
+        bytes: u64,
+        buffered_bytes: u64,
+        load: Load,
+    ) {
+        if load == Load::Quiet && self.debt() == 0.0 {
+            self.flushed_bytes = 0;
+            self.average_debt = 0.0;
+        }
+        self.flushed_bytes += buffered_bytes;
+        self.flush = Some(Flush { started_at: now, bytes, written: 0 });
+    }
+
+    pub(super) fn on_flushed(&mut self, bytes: u64) {
+        if let Some(flush) = &mut self.flush {
+            flush.written += bytes;
+        }
+    }
+
+    pub(super) fn finish_flush(&mut self, now: Duration) {
+        let Some(Flush { started_at, bytes, written }) = self.flush.take() else { return };
+        if written >= self.large_flush_bytes.max(1) && now > started_at {
+            self.last_flush = Some((bytes as f64 / (now - started_at).as_secs_f64(), now));
+        }
+    }
+
+    pub(super) fn rate(&self, now: Duration, load: Load) -> WriteRate {
+        let compaction_speed = self.compaction_speed(now);
+        let largest = self.debts.iter().max_by_key(|debt| debt.bytes).expect("an engine has CFs");
+        let capacity = compaction_speed.map(|speed| speed / largest.cost.max(1.0));
+
+        let debt = if load == Load::Busy { self.average_debt } else { 0.0 };
+        let is_limited = debt >= DEBT_MIN && self.flushed_bytes >= self.burst_bytes;
+        let limit = capacity.filter(|_| is_limited).map(|capacity| capacity / debt);
+
+        // A flush that has not reported a chunk yet has written at most one.
+        let flush =
+            self.flush.filter(|it| it.bytes >= CHUNK_BYTES && now >= it.started_at + FLUSH_GRACE);
+        let running = flush.map(|Flush { started_at, bytes, written }| {
+            let speed = written.max(CHUNK_BYTES) as f64 / (now - started_at).as_secs_f64();
+            (speed, bytes.saturating_sub(written).max(CHUNK_BYTES) as f64 / speed)
+        });
+        let last_flush = self.last_flush.filter(|(_, at)| now < *at + FLUSH_SPEED_EXPIRY);
+        let is_large = flush.is_some_and(|flush| flush.bytes >= self.large_flush_bytes);
+        let running_speed = running.filter(|_| is_large).map(|(speed, _)| speed);
+        let flush_speed = running_speed.or(last_flush.map(|(speed, _)| speed));
+
+        // Only compactions show that a disk reads slowly.
+        let by_compactions = compaction_speed.filter(|_| is_limited).unwrap_or(f64::INFINITY);
+        let disk_speed =
+            flush_speed.map(|speed| speed.min(COMPACTION_SLOWDOWN_MAX * by_compactions));
+
+        let round = |rate: f64| (rate as u64).max(1);
+        WriteRate {
+            limit: limit.map(round),
+            capacity: capacity.map(round),
+            disk_speed: disk_speed.map(round),
+            debt_percent: (100.0 * debt) as u64,
+            is_busy: load == Load::Busy && last_flush.is_some(),
+            flush_time_left: running.map(|(_, seconds)| Duration::from_secs_f64(seconds)),
+        }
+    }
+
+    /// Returns the bytes that compactions read per second. The time since their last progress
+    /// counts while they are in debt, so that the speed falls if the disk hangs.
+    fn compaction_speed(&self, now: Duration) -> Option<f64> {
+        let (bytes, seconds) = self.compacted;
+        let waited = now.saturating_sub(self.compacted_at).as_secs_f64();
+        let waited = if self.debt() > 0.0 { waited } else { 0.0 };
+        (seconds > 0.0).then(|| bytes / (seconds + waited))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CF: ColumnFamily = ColumnFamily::Default;
+    const MIB: u64 = 1 << 20;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// Returns a meter whose compactions have read 20 MiB/s until second 100, at this debt.
+    fn in_debt(level: f64, flushed_buffers: u64) -> Meter {
+        let mut meter = Meter::new(&Options::default());
+        for _ in 0..flushed_buffers {
+            meter.start_flush(Duration::ZERO, 32 * MIB, 32 * MIB, Load::Busy);
+            meter.on_flushed(32 * MIB);
+            meter.finish_flush(seconds(1));
+        }
+        meter.set_debt(Duration::ZERO, CF, Debt { level, cost: 2.0, bytes: 1 });
+        for second in 1..=100 {
+            meter.on_compacted(seconds(second), Duration::ZERO, 20 * MIB);
+        }
+        meter
+    }
+
+    fn limit_mib(meter: &Meter, second: u64) -> Option<u64> {
+        meter.rate(seconds(second), Load::Busy).limit.map(|limit| (limit + MIB / 2) / MIB)
+    }
+
+    #[test]
+    fn limit_is_the_capacity_divided_by_the_debt() {
+        let limits = [0.0, 0.5, 1.0, 2.0].map(|debt| limit_mib(&in_debt(debt, 10), 100));
+        assert_eq!(limits, [None, Some(20), Some(10), Some(5)]);
+    }
+
+    #[test]
+    fn quiet_engine_accepts_a_burst_of_ten_buffers() {
+        assert_eq!(limit_mib(&in_debt(2.0, 9), 100), None);
+
+        let mut meter = in_debt(2.0, 10);
+        meter.forgive(CF);
+        meter.start_flush(seconds(100), MIB, MIB, Load::Quiet);
+        meter.set_debt(seconds(100), CF, Debt { level: 2.0, cost: 2.0, bytes: 1 });
+        assert_eq!(limit_mib(&meter, 100), None);
+    }
+
+    #[test]
+    fn hung_disk_loses_its_speed() {
+        let mut meter = in_debt(1.0, 10);
+        assert_eq!(meter.rate(seconds(100), Load::Busy).disk_speed, Some(32 * MIB));
+        assert_eq!(limit_mib(&meter, 140), Some(2));
+
+        meter.start_flush(seconds(100), 32 * MIB, 32 * MIB, Load::Busy);
+        meter.on_flushed(8 * MIB);
+        let rate = meter.rate(seconds(104), Load::Busy);
+        assert_eq!((rate.disk_speed, rate.flush_time_left), (Some(2 * MIB), Some(seconds(12))));
+    }
+}
