@@ -9,9 +9,10 @@ use std::{
     },
 };
 
+use runtime::blocking::is_probing;
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor, prefetch::is_probing};
+use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor};
 
 /// The work that a meter charges for a seek and for a point read, measured in iterator steps.
 const SEEK_COST: u64 = 8;

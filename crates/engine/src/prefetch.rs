@@ -4,12 +4,9 @@
 //! block. Each round therefore runs the lookups in memory, collects the blocks that they have
 //! missed, and reads those into the caches together. Prefetching never affects a result.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
-use runtime::{
-    blocking::{self, OnDrop},
-    pool,
-};
+use runtime::blocking::{self, OnDrop, is_probing};
 use types::KeyRange;
 
 #[cfg(feature = "fjall")]
@@ -23,7 +20,7 @@ pub const PREFETCH_LOOKUPS: usize = 128;
 const ROUNDS_MAX: usize = 12;
 
 thread_local! {
-    static IS_PROBING: Cell<bool> = const { Cell::new(false) };
+    /// The blocks that the current probe has missed.
     static MISSES: RefCell<Vec<Miss>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -41,7 +38,7 @@ impl Miss {
 /// Returns true if the current read has needed the disk, so that [`prefetch`] is worth its CPU time.
 #[inline]
 pub fn should_prefetch() -> bool {
-    pool::is_cold() && blocking::may_wait()
+    blocking::is_cold() && blocking::may_wait()
 }
 
 /// Caches the blocks that `lookup` needs for each of `items`, and waits for the disk. `lookup` runs
@@ -104,18 +101,8 @@ fn run_rounds(count: usize, lookup: &mut dyn FnMut(usize)) -> Result<()> {
 
 /// Runs `lookup` in memory, and appends the blocks that it has missed to `misses`.
 fn probe(lookup: impl FnOnce(), misses: &mut Vec<Miss>) {
-    IS_PROBING.set(true);
-    let _finish = OnDrop(|| {
-        IS_PROBING.set(false);
-        MISSES.with_borrow_mut(|missed| misses.append(missed));
-    });
-    blocking::in_memory(lookup);
-}
-
-/// Returns true if the current read only serves to find missing blocks.
-#[inline]
-pub(crate) fn is_probing() -> bool {
-    IS_PROBING.get()
+    let _finish = OnDrop(|| MISSES.with_borrow_mut(|missed| misses.append(missed)));
+    blocking::probe(lookup);
 }
 
 #[cfg(feature = "fjall")]

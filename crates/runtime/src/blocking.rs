@@ -1,41 +1,66 @@
-//! Tracks whether the current thread may wait for a disk read.
+//! The policy of the current thread's reads: whether they may wait for the disk, and at which priority.
 //!
-//! Network and Raft threads [`forbid`] it. They run a read [`in_memory`], where a cache miss is an
-//! error, and then repeat the read on a thread that may wait. The state is thread-local, because it
-//! describes the thread: one snapshot is read under different policies.
+//! Network and Raft threads [`forbid`] waiting. They run a read [`in_memory`], where a cache miss is an
+//! error, and then repeat the read on a thread that may wait. The policy is thread-local, because it
+//! describes the thread: one snapshot is read under different policies. The engine's own jobs, such as
+//! compactions, pass their policy as an argument instead.
 
 use std::cell::Cell;
 
 /// What a read does if its data is not in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Policy {
+enum OnMiss {
     Wait,
     Fail,
     /// The thread must not wait, and the caller is not prepared for a failure.
     Forbid,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Policy {
+    on_miss: OnMiss,
+    is_background: bool,
+    is_probing: bool,
+    is_cold: bool,
+}
+
 thread_local! {
-    static POLICY: Cell<Policy> = const { Cell::new(Policy::Wait) };
-    static IS_BACKGROUND: Cell<bool> = const { Cell::new(false) };
+    static POLICY: Cell<Policy> = const {
+        Cell::new(Policy {
+            on_miss: OnMiss::Wait,
+            is_background: false,
+            is_probing: false,
+            is_cold: false,
+        })
+    };
 }
 
 /// Runs `read`, whose cache misses fail instead of waiting.
 #[inline]
 pub fn in_memory<T>(read: impl FnOnce() -> T) -> T {
-    with_policy(Policy::Fail, read)
+    with_policy(Policy { on_miss: OnMiss::Fail, ..POLICY.get() }, read)
+}
+
+/// Runs `read` [`in_memory`], only to find the blocks that it misses.
+pub fn probe<T>(read: impl FnOnce() -> T) -> T {
+    with_policy(Policy { on_miss: OnMiss::Fail, is_probing: true, ..POLICY.get() }, read)
 }
 
 /// Runs `work`, which may only read user data [`in_memory`].
 #[inline]
 pub fn forbid<T>(work: impl FnOnce() -> T) -> T {
-    with_policy(Policy::Forbid, work)
+    with_policy(Policy { on_miss: OnMiss::Forbid, ..POLICY.get() }, work)
 }
 
 /// Runs `work`, which may wait for the disk.
 #[inline]
 pub fn allow<T>(work: impl FnOnce() -> T) -> T {
-    with_policy(Policy::Wait, work)
+    with_policy(Policy { on_miss: OnMiss::Wait, ..POLICY.get() }, work)
+}
+
+/// Runs `work`, whose disk reads yield to those of clients.
+pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
+    with_policy(Policy { is_background: true, ..POLICY.get() }, work)
 }
 
 /// Returns whether a read may wait for the disk.
@@ -45,29 +70,39 @@ pub fn allow<T>(work: impl FnOnce() -> T) -> T {
 #[inline]
 #[track_caller]
 pub fn may_wait() -> bool {
-    let policy = POLICY.get();
+    let on_miss = POLICY.get().on_miss;
     if cfg!(feature = "testing") {
-        assert!(policy != Policy::Forbid, "a network or Raft thread may wait for the disk");
+        assert!(on_miss != OnMiss::Forbid, "a network or Raft thread may wait for the disk");
     }
-    policy != Policy::Fail
-}
-
-/// Runs `work`, whose disk reads yield to those of clients.
-pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
-    let previous = IS_BACKGROUND.replace(true);
-    let _restore = OnDrop(|| IS_BACKGROUND.set(previous));
-    work()
+    on_miss != OnMiss::Fail
 }
 
 /// Returns whether the thread is inside [`in_background`].
 pub fn is_background() -> bool {
-    IS_BACKGROUND.get()
+    POLICY.get().is_background
+}
+
+/// Returns whether the thread is inside [`probe`].
+#[inline]
+pub fn is_probing() -> bool {
+    POLICY.get().is_probing
+}
+
+/// Returns whether this thread runs a pool job whose data has turned out not to be in memory.
+#[inline]
+pub fn is_cold() -> bool {
+    POLICY.get().is_cold
+}
+
+pub(crate) fn set_cold(is_cold: bool) {
+    POLICY.set(Policy { is_cold, ..POLICY.get() });
 }
 
 #[inline]
 fn with_policy<T>(policy: Policy, work: impl FnOnce() -> T) -> T {
     let previous = POLICY.replace(policy);
-    let _restore = OnDrop(|| POLICY.set(previous));
+    // A job stays cold until it ends.
+    let _restore = OnDrop(|| POLICY.set(Policy { is_cold: is_cold(), ..previous }));
     work()
 }
 

@@ -33,7 +33,7 @@ use types::{
     sync::{Mutex, MutexGuard},
 };
 
-pub use self::permit::{Permit, is_cold, wait_for_disk};
+pub use self::permit::{Permit, wait_for_disk};
 use crate::{Clock, task};
 
 /// A job that has run for this long counts as a long job.
@@ -90,6 +90,13 @@ struct State {
     /// The parked threads. The last one is woken first, so that the others can exit.
     idle: Vec<Thread>,
     statistics: Statistics,
+}
+
+impl State {
+    fn leave_slot(&mut self, length: Length) {
+        assert!(self.running[length as usize] > 0, "no running job has the length {length:?}");
+        self.running[length as usize] -= 1;
+    }
 }
 
 struct QueuedJob {
@@ -214,6 +221,15 @@ impl Shared {
         self.slots - 1
     }
 
+    /// Asserts that each running job holds a slot, or waits for the disk beside a spare thread.
+    fn check_counts(&self, state: &State) {
+        let jobs = state.statistics.running;
+        let in_slots: usize = state.running.iter().sum();
+        assert!(in_slots <= jobs && jobs <= in_slots + state.spares, "a job has lost its slot");
+        assert!(state.spares <= jobs.min(self.spares_max), "a spare thread has no job");
+        assert!(state.running[Length::Cold as usize] <= self.cold_max);
+    }
+
     fn stop(&self) {
         let mut state = self.state.lock();
         self.is_stopped.store(true, Ordering::Relaxed);
@@ -275,6 +291,7 @@ impl Shared {
                 let job = state.queues[length as usize].pop_front()?;
                 state.running[length as usize] += 1;
                 state.statistics.running += 1;
+                self.check_counts(&state);
                 if length == Length::Unknown {
                     let waited = self.clock.monotonic().saturating_sub(job.queued_at).as_micros();
                     state.statistics.waited.add(u64::try_from(waited).unwrap_or(u64::MAX));

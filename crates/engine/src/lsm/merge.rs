@@ -9,10 +9,7 @@ use super::{
     run::{Run, Slice},
     table::{Entries, Entry, ScanOptions},
 };
-use crate::{
-    Direction, Error, Result, Visitor,
-    prefetch::{self, is_probing},
-};
+use crate::{Direction, Error, Result, Visitor, prefetch};
 
 /// A cursor that moves in one direction over a key range of several runs.
 pub(super) struct Merge {
@@ -29,7 +26,7 @@ impl Merge {
         if runs.len() > 1 && options.uses_cache() && prefetch::should_prefetch() {
             // Seek in all runs at once.
             let mut merge = None;
-            prefetch::prefetch(&[runs], |runs| merge = Merge::new(runs, range, options).ok());
+            prefetch(&[runs], |runs| merge = Merge::new(runs, range, options).ok());
             if let Some(merge) = merge {
                 return Ok(merge);
             }
@@ -59,7 +56,7 @@ impl Merge {
                     merge.sort_first();
                 }
                 Ok(None) => {}
-                Err(Error::NotInMemory) if is_probing() => is_complete = false,
+                Err(Error::NotInMemory) if runtime::blocking::is_probing() => is_complete = false,
                 Err(error) => return Err(error),
             }
         }

@@ -1,7 +1,7 @@
 //! The state of a running job: its time slice, its CPU slot and its waits for the disk.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     fmt,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -10,12 +10,14 @@ use std::{
 use types::sync::Mutex;
 
 use super::{Length, Shared, TIME_SLICE};
-use crate::{blocking::OnDrop, task};
+use crate::{
+    blocking::{self, OnDrop},
+    task,
+};
 
 thread_local! {
     /// The permit of the job that this thread runs.
     static CURRENT: RefCell<Option<Arc<Permit>>> = const { RefCell::new(None) };
-    static IS_COLD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A running job's permission to use a pool thread.
@@ -38,12 +40,6 @@ struct Progress {
     disk_waits: u32,
 }
 
-/// Returns true if this thread runs a job whose data has turned out not to be in memory.
-#[inline]
-pub fn is_cold() -> bool {
-    IS_COLD.get()
-}
-
 pub(super) fn is_in_job() -> bool {
     CURRENT.with_borrow(Option::is_some)
 }
@@ -52,7 +48,7 @@ pub(super) fn is_in_job() -> bool {
 /// this thread's job must stop. Outside of a pool, it only calls `io`.
 pub fn wait_for_disk<T>(io: impl FnOnce() -> T) -> Option<T> {
     let Some(permit) = CURRENT.with_borrow(Clone::clone) else { return Some(io()) };
-    IS_COLD.set(true);
+    blocking::set_cold(true);
 
     let has_slot = permit.progress.lock().length != Length::Cold;
     if permit.must_stop() || (has_slot && !permit.may_continue()) {
@@ -72,7 +68,9 @@ pub fn wait_for_disk<T>(io: impl FnOnce() -> T) -> Option<T> {
 
         // The job does not wait for a slot, or each of its reads could wait for a whole long job.
         if has_left {
-            permit.shared.state.lock().running[progress.length as usize] += 1;
+            let mut state = permit.shared.state.lock();
+            state.running[progress.length as usize] += 1;
+            permit.shared.check_counts(&state);
         }
     });
     Some(io())
@@ -97,15 +95,16 @@ impl Permit {
         });
 
         CURRENT.set(Some(Arc::clone(&permit)));
-        IS_COLD.set(length == Length::Cold);
+        blocking::set_cold(length == Length::Cold);
         job(&permit);
         CURRENT.set(None);
 
         let progress = permit.progress.lock();
         let mut state = shared.state.lock();
-        state.running[progress.length as usize] -= 1;
+        state.leave_slot(progress.length);
         state.statistics.running -= 1;
         state.spares -= usize::from(progress.has_spare);
+        shared.check_counts(&state);
     }
 
     /// Makes the job stop once `is_cancelled` returns true. Only the first call has an effect.
@@ -134,12 +133,12 @@ impl Permit {
             return true;
         }
 
-        let running = &mut self.shared.state.lock().running;
+        let mut state = self.shared.state.lock();
         let is_promoted = progress.length == Length::Unknown
-            && running[Length::Long as usize] < self.shared.long_max();
+            && state.running[Length::Long as usize] < self.shared.long_max();
         if is_promoted {
-            running[Length::Unknown as usize] -= 1;
-            running[Length::Long as usize] += 1;
+            state.leave_slot(Length::Unknown);
+            state.running[Length::Long as usize] += 1;
             progress.length = Length::Long;
         }
         is_promoted
@@ -171,7 +170,8 @@ impl Permit {
         }
 
         if progress.has_spare {
-            state.running[progress.length as usize] -= 1;
+            state.leave_slot(progress.length);
+            self.shared.check_counts(&state);
             self.shared.wake(state);
         }
         progress.has_spare

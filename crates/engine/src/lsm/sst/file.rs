@@ -141,7 +141,7 @@ impl Sst {
     /// real read, because a batch of them would not fit in the cache.
     pub(super) fn note_miss(self: &Arc<Sst>, handle: Handle, kind: BlockKind, error: &Error) {
         let is_small = u64::from(handle.len) <= 2 * SLOT_BYTES;
-        if matches!(error, Error::NotInMemory) && is_small && prefetch::is_probing() {
+        if matches!(error, Error::NotInMemory) && is_small && runtime::blocking::is_probing() {
             prefetch::record(Miss { sst: Arc::clone(self), handle, kind });
         }
     }
