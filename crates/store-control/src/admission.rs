@@ -2,7 +2,7 @@
 //! docs/concepts/overload.md, and docs/internals/decisions/0021-admission-control.md for the reasons.
 //!
 //! Each [`Lane`] runs a limited amount of work at a time (`window.rs`), and writes also keep to a
-//! rate (`credit.rs`). Further requests wait in a
+//! rate. Further requests wait in a
 //! fair queue (`fair_queue.rs`), until they start or reach their time limit. The request alone
 //! determines the form of its rejection (`work.rs`), whatever the state of the lane (`state.rs`).
 //!
@@ -10,7 +10,6 @@
 //! [`Controller::enqueue`] if the request must wait.
 //! It drains [`Controller::next`] after every enqueue, release and tick.
 
-mod credit;
 mod fair_queue;
 mod neighbours;
 mod queue;
@@ -25,18 +24,22 @@ mod work;
 
 use std::{net::IpAddr, time::Duration};
 
+use runtime::RateLimiter;
 pub use scheduler::Now;
 use types::{PeerId, marks::mutant};
 pub use window::{Grant, Load};
 pub use work::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 
 use self::{
-    credit::Credit, neighbours::Neighbours, queue::Queue, redirects::Redirects, rejected::Rejected,
-    report::Report, state::State, window::Window, work::COST_TIME,
+    neighbours::Neighbours, queue::Queue, redirects::Redirects, rejected::Rejected, report::Report,
+    state::State, window::Window, work::COST_TIME,
 };
 
 /// The interval between the ticks of an active controller.
 pub const TICK: Duration = Duration::from_millis(50);
+
+/// Writers can save the credit of this much time.
+const CREDIT_SAVINGS_MAX: Duration = Duration::from_millis(500);
 
 /// A request that has waited for this long shows congestion.
 pub const LONG_WAIT: Duration = Duration::from_millis(100);
@@ -108,7 +111,8 @@ pub struct Controller<T> {
 struct LaneControl<T> {
     state: State,
     window: Window,
-    credit: Credit,
+    /// The store's write limit. It is refilled once per tick, so the waiting writes share an fsync.
+    credit: RateLimiter,
     queue: Queue<T>,
     rejected: u64,
 }
@@ -127,7 +131,7 @@ impl<T> Controller<T> {
             LaneControl {
                 state: State::Idle,
                 window,
-                credit: Credit::default(),
+                credit: RateLimiter::new(0).with_burst(CREDIT_SAVINGS_MAX),
                 queue: Queue::new(capacity),
                 rejected: 0,
             }
@@ -157,17 +161,17 @@ impl<T> Controller<T> {
     pub fn try_admit(&mut self, lane: Lane, work: &Work) -> Option<Grant> {
         let LaneControl { state, window, credit, queue, .. } = &mut self.lanes[lane as usize];
         let has_room = window.has_room(work.kind != Kind::Background);
-        let is_busy = !has_room || !credit.covers(work) || !queue.is_empty();
+        let is_busy = !has_room || !has_credit(credit, work) || !queue.is_empty();
         if is_busy || window.is_loaded() {
             state.on_load(work.arrival);
         }
 
         // With room in the window, the queue only waits for credit.
-        let skips_credit = has_room && work.is_finishing() && credit.limit().is_some();
+        let skips_credit = has_room && work.is_finishing() && credit.rate().is_some();
         let is_light = || window.has_reserve() && self.neighbours.is_light(work);
         let may_start = !is_busy || skips_credit || is_light() || mutant!("admission_is_off");
         may_start.then(|| {
-            credit.charge(work);
+            credit.charge(work.bytes);
             window.grant(work)
         })
     }
@@ -206,12 +210,12 @@ impl<T> Controller<T> {
         }
 
         let has_foreground = queue.oldest_foreground().is_some();
-        if !window.has_room(has_foreground) || !credit.covers(queue.peek()?) {
+        if !window.has_room(has_foreground) || !has_credit(credit, queue.peek()?) {
             return None;
         }
 
         let (work, waiter) = queue.pop()?;
-        credit.charge(&work);
+        credit.charge(work.bytes);
         Some((waiter, Ok(window.grant(&work))))
     }
 
@@ -269,7 +273,12 @@ impl<T> Controller<T> {
         load.has_light_clients |= self.has_light_clients(now);
         let writes = &mut self.lanes[Lane::Write as usize];
         writes.window.adapt(now, load, writes.state);
-        writes.credit.tick(now, load.write_limit);
+        // A new limit starts with the credit of one tick.
+        if writes.credit.rate().is_none() {
+            writes.credit.refill(now.saturating_sub(TICK));
+        }
+        writes.credit.set_rate(load.write_limit.map_or(0, |limit| limit.max(1)));
+        writes.credit.refill(now);
         if load.write_limit.is_some() {
             writes.state.on_load(now);
         }
@@ -400,4 +409,10 @@ impl<T> Controller<T> {
         self.rejected.remember(now, work);
         work.rejection(lane)
     }
+}
+
+/// Returns whether the write limit lets `work` start. Finishing work never waits, because it
+/// releases locks.
+fn has_credit(credit: &RateLimiter, work: &Work) -> bool {
+    work.is_finishing() || credit.covers(work.bytes)
 }
