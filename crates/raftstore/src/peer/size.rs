@@ -5,6 +5,7 @@
 //! no key count. A *scan* reads the whole region and is exact. Growth triggers a check. Deletions
 //! and estimated results trigger a scan, which `store/placement/scan_queue.rs` rate-limits.
 //! A restart triggers no scan of a large region, and neither do a few puts.
+//! A check also trusts the last exact size, until the puts since then may have filled the region.
 //!
 //! Followers count their changes too, so a size stays usable across leader changes.
 
@@ -48,6 +49,8 @@ pub(crate) struct ApproximateSize {
     /// The number of keys. It is meaningful only if the size is known.
     pub(crate) keys: u64,
     changes: Changes,
+    /// The last exact size and key count, plus all later puts. They are 0 if unknown, and saturate.
+    bound: (u32, u32),
     /// The scan that is still owed for changes before the last check.
     owed_scan: Option<Urgency>,
     /// Whether the last measurement found the region within the limits.
@@ -80,7 +83,12 @@ struct Changes {
 impl ApproximateSize {
     /// Counts applied changes.
     pub(crate) fn grow(&mut self, written: Written) {
-        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let (bytes, keys) = &mut self.bound;
+        if *bytes > 0 {
+            *bytes = bytes.saturating_add(narrow(written.bytes));
+            *keys = keys.saturating_add(narrow(written.keys));
+        }
+
         let changes = &mut self.changes;
         changes.put_bytes = changes.put_bytes.saturating_add(written.bytes);
         changes.puts = changes.puts.saturating_add(narrow(written.keys));
@@ -122,6 +130,12 @@ impl ApproximateSize {
         !self.is_within_limits
             || self.changes.put_bytes >= limits.split_bytes / CHANGE_DIVISOR
             || u64::from(self.changes.puts) >= limits.split_keys / CHANGE_DIVISOR
+    }
+
+    /// Returns whether the region is certainly within the limits, whatever the engine estimates.
+    pub(crate) fn is_bounded_by(&self, limits: &SplitLimits) -> bool {
+        let (bytes, keys) = self.bound;
+        bytes > 0 && bytes < narrow(limits.max_bytes) && keys < narrow(limits.max_keys)
     }
 
     /// Returns whether the size is unknown, or a whole region's worth has been written since.
@@ -226,6 +240,14 @@ impl ApproximateSize {
             self.bytes = check.size.max(1);
             self.keys = check.keys;
         }
+        if !check.is_estimate {
+            let bytes = self.bytes_max();
+            self.bound = (narrow(bytes), narrow(check.keys).saturating_add(self.changes.puts));
+        } else if (1..u32::MAX).contains(&self.bound.0) {
+            self.bytes = self.bytes.min(self.bound.0.into());
+            self.keys = self.keys.min(self.bound.1.into());
+        }
+
         let was_restored = mem::take(&mut self.is_restored);
         self.owed_scan = if !check.is_estimate {
             None
@@ -241,6 +263,10 @@ impl ApproximateSize {
         let differs = |old: u64, new: u64| old.abs_diff(new) > old / CHANGE_DIVISOR;
         differs(old_bytes, self.bytes) || differs(old_keys, self.keys)
     }
+}
+
+fn narrow(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -345,6 +371,21 @@ mod tests {
         size.grow(Written { bytes: 50 * MIB, keys: 4000, ..Written::default() });
         assert!(!check(&mut size, &estimate(60 * MIB, 4800)));
         assert_eq!((size.bytes, size.scan_urgency()), (10 * MIB, Some(Urgency::High)));
+    }
+
+    #[test]
+    fn exact_size_bounds_the_region_until_puts_may_have_filled_it() {
+        let limits = SplitLimits::default();
+        let puts = Written { bytes: 30 * MIB, keys: 10, ..Written::default() };
+        let mut size = measured(&exact(96 * MIB, 800));
+
+        size.grow(puts);
+        assert!(size.is_bounded_by(&limits));
+        check(&mut size, &estimate(200 * MIB, 1600));
+        assert_eq!((size.bytes, size.keys), (126 * MIB, 810));
+
+        size.grow(puts);
+        assert!(!size.is_bounded_by(&limits));
     }
 
     #[test]

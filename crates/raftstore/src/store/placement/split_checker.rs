@@ -137,11 +137,12 @@ impl SplitChecker {
             && let Some((region_id, kind)) = self.start_check(cx).or_else(|| self.start_scan(cx))
         {
             self.checking += 1;
-            let region = &cx.peers[&region_id].region;
+            let Peer { region, size, .. } = &*cx.peers[&region_id];
             let epoch = region.epoch;
             let range = region.range.clone();
             let limits = match kind {
                 _ if cx.config.split_check_ticks == 0 => SplitLimits::NONE,
+                SplitCheckKind::Limits if size.is_bounded_by(&cx.config.split) => SplitLimits::NONE,
                 SplitCheckKind::Limits if self.are_writes_limited => {
                     self.doubled.insert(region_id);
                     cx.config.split.doubled()
