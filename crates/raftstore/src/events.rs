@@ -85,6 +85,8 @@ pub enum Input<A> {
     LightClients(bool),
     /// The engine's current write rate.
     WriteRate(engine::WriteRate),
+    /// The backlog of MVCC GC, as a percentage of the backlog from which it limits writes.
+    GcDebt(u64),
     /// Sets whether the exact measurements of regions slow down, because clients need the CPU.
     ThrottleScans(bool),
     /// Whether no client uses the cluster, so that probes should not write.

@@ -207,6 +207,7 @@ impl<A> Store<A> {
                 self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
             }
             Input::WriteRate(rate) => self.rates.engine = rate,
+            Input::GcDebt(percent) => self.rates.gc_debt_percent = percent,
             Input::ThrottleScans(is_throttled) => self.split_checker.throttle_scans(is_throttled),
             Input::Idle(is_idle) => self.prober.is_idle = is_idle,
             Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),

@@ -114,6 +114,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::Idle(is_idle)));
     }
 
+    /// See [`Input::GcDebt`].
+    pub fn set_gc_debt(&self, percent: u64) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::GcDebt(percent)));
+    }
+
     /// See [`Input::ThrottleScans`].
     pub fn throttle_scans(&self, is_throttled: bool) {
         self.inbox.push_unbounded(InboxItem::Input(Input::ThrottleScans(is_throttled)));

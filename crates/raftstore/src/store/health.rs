@@ -94,6 +94,11 @@ impl<A> Store<A> {
         }
     }
 
+    /// Returns [`StoreHealth::write_limit`].
+    pub fn write_limit(&self) -> Option<u64> {
+        self.rates.limit()
+    }
+
     /// Checks the store's health, and reacts to its own and the other stores' problems.
     pub(super) fn tick_health(&mut self) {
         self.apply_queue.tick(&self.cx, &self.merger, self.regions.installing_count() > 0);

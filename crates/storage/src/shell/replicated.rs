@@ -111,6 +111,11 @@ impl RaftHandle {
         self.0.announce_light_clients(has_any);
     }
 
+    /// Reports the backlog of MVCC GC, which limits writes above 100%.
+    pub fn set_gc_debt(&self, percent: u64) {
+        self.0.set_gc_debt(percent);
+    }
+
     /// Sets whether the exact measurements of regions slow down.
     pub fn throttle_scans(&self, is_throttled: bool) {
         self.0.throttle_scans(is_throttled);

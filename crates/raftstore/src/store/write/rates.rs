@@ -33,6 +33,8 @@ const CHANGE_DIVISOR: u64 = 16;
 pub(crate) struct WriteRates {
     /// The last value of [`Input::WriteRate`](crate::store::Input::WriteRate).
     pub(crate) engine: WriteRate,
+    /// The last value of [`Input::GcDebt`](crate::store::Input::GcDebt).
+    pub(crate) gc_debt_percent: u64,
     /// The recently committed bytes, by the store of their leader.
     received: BTreeMap<StoreId, u64>,
     /// The recently committed bytes of this store's leaders, by each store that has a replica.
@@ -61,9 +63,13 @@ impl WriteRates {
         }
     }
 
-    /// Returns the rate at which this store's leaders may accept writes, if any store limits it.
+    /// Returns the rate at which this store's leaders may accept writes, if anything limits it.
     pub(crate) fn limit(&self) -> Option<u64> {
-        self.limit
+        // Only a leader runs GC, so the other stores need not slow down for its backlog.
+        let is_gc_behind = self.gc_debt_percent > 100 && self.engine.is_busy;
+        let capacity = self.engine.capacity.filter(|_| is_gc_behind);
+        let for_gc = capacity.map(|capacity| scale(capacity, 100, self.gc_debt_percent));
+        self.limit.into_iter().chain(for_gc).min()
     }
 
     /// Returns whether this store limits its writers although its disk is much slower than others.
@@ -86,7 +92,8 @@ impl WriteRates {
         self.is_counting =
             self.engine.limit.is_some() || others().any(|(_, status)| status.write_share.is_some());
         if !self.is_counting {
-            *self = WriteRates { engine: self.engine, ..WriteRates::default() };
+            let WriteRates { engine, gc_debt_percent, .. } = *self;
+            *self = WriteRates { engine, gc_debt_percent, ..WriteRates::default() };
             return;
         }
 

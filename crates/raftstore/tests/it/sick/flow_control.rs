@@ -100,6 +100,20 @@ fn leaders_share_the_rate_of_their_slowest_follower() {
 }
 
 #[test]
+fn gc_backlog_limits_only_a_busy_store() {
+    let mut cluster = cluster(1);
+    let mut rate = engine::WriteRate::default();
+    rate.capacity = Some(8000);
+
+    for (debt, is_busy, limit) in [(400, false, None), (400, true, Some(2)), (90, true, None)] {
+        rate.is_busy = is_busy;
+        cluster.input(LEADER, Input::WriteRate(rate));
+        cluster.input(LEADER, Input::GcDebt(debt));
+        assert_eq!(write_limits(&mut cluster), [limit, None, None]);
+    }
+}
+
+#[test]
 fn only_a_much_slower_disk_loses_its_leaders_and_limits_no_other_store() {
     let mut cluster = cluster(1);
     set_rate(&mut cluster, LEADER, Some(8000), Some(1000));
