@@ -69,6 +69,7 @@ pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
         "a new leader serves requests before applying all committed records",
     ),
     ("distant_scheduler_keeps_leading", "a scheduler behind a slow network stays the leader"),
+    ("busy_store_is_evicted", "a store is evicted although the others are as slow"),
     ("slow_network_is_ignored", "a store behind a slow network keeps its leaders"),
     ("full_scheduler_has_no_reserve", "timestamps stop when the disks are full"),
     ("health_ignores_evidence", "an outage with an unknown cause counts as healthy"),

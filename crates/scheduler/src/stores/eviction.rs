@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use types::StoreId;
+use types::{StoreId, marks::mutant};
 
 use super::{StoreContext, Stores, health::Health};
 use crate::{
@@ -148,6 +148,7 @@ impl Health<'_> {
                 && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
         };
         2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
+            || mutant!("busy_store_is_evicted")
     }
 }
 

@@ -200,6 +200,10 @@ impl<'a> Health<'a> {
     }
 
     fn slow_latency_among(&self, stores: impl Iterator<Item = StoreId>) -> Duration {
+        if mutant!("busy_store_is_evicted") {
+            return SLOW_FSYNC;
+        }
+
         let latencies = stores.filter_map(|id| Some(self.report(id)?.disk_latency));
         let mut latencies: Vec<Duration> = latencies.filter(|latency| !latency.is_zero()).collect();
         latencies.sort_unstable();

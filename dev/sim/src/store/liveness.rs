@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use runtime::Rng;
-use types::{Bytes, KeyRange, RegionId};
+use types::{Bytes, KeyRange, RegionId, StoreId};
 
 use super::{
     clients::{Access, Clients, Target},
@@ -97,6 +97,8 @@ pub(super) struct Liveness {
     txns_started_at: Option<Time>,
     /// The time at which a check first saw each leader wait for its hung disk.
     stalled_since: BTreeMap<StalledLeader, Time>,
+    /// The stores whose eviction may have begun before the fault.
+    evicted_before: Vec<StoreId>,
 }
 
 /// A leader that has entries after the index `persisted`.
@@ -139,6 +141,13 @@ impl Liveness {
             unsettled_at: now,
             txns_started_at: None,
             stalled_since: BTreeMap::new(),
+            evicted_before: world
+                .harness
+                .stores
+                .iter()
+                .copied()
+                .filter(|&store| world.scheduler().is_none_or(|core| core.is_evicted(store)))
+                .collect(),
         };
 
         clients.is_quiet = true;
@@ -192,6 +201,9 @@ impl Liveness {
         }
         if self.fault.is_harmless() && self.fault.is_drill {
             self.check_distant_stores(world)?;
+        }
+        if service == Service::Slow && self.fault.scope == Scope::All {
+            self.check_equal_stores(world)?;
         }
         self.check_requests(world, clients, txns)?;
         if let Some((property, details)) = self.find_unsettled(world, clients.names()) {
@@ -367,15 +379,22 @@ impl Liveness {
         Ok(())
     }
 
-    /// Checks that distance alone neither evicts a store nor holds back its resolved timestamp.
+    /// Checks that no store is evicted while all are equally slow. Its work would only overload the rest.
+    fn check_equal_stores(&self, world: &World) -> Verdict {
+        for (machine, store, _) in world.stores() {
+            let is_evicted = world.scheduler().is_some_and(|core| core.is_evicted(store));
+            if is_evicted && !self.evicted_before.contains(&store) {
+                let details = format!("m{machine} is evicted");
+                return Err(self.violation(world, "equal stores keep leading", &details));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that distance alone does not hold back the resolved timestamp of a store.
     fn check_distant_stores(&self, world: &World) -> Verdict {
         let now_ms = world.scheduler_time(world.harness.scheduler()).wall_ms;
-        for (machine, store, process) in world.stores() {
-            if world.scheduler().is_some_and(|core| core.is_evicted(store)) {
-                let details = format!("m{machine} is evicted");
-                return Err(self.violation(world, "healthy stores keep leading", &details));
-            }
-
+        for (machine, _, process) in world.stores() {
             let resolved_ms = process.storage.resolved_ts(&KeyRange::all()).physical_ms();
             let lag = now_ms.saturating_sub(resolved_ms).saturating_mul(1_000);
             let has_regions = process.store.regions().next().is_some();

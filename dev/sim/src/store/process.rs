@@ -288,7 +288,7 @@ impl StoreProcess {
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
-                self.admission.tick(context.rng);
+                self.admission.tick(self.store.write_limit(), context.rng);
                 self.retire_old_keys(context);
                 self.check_health(context)?;
                 self.tick(context)?;

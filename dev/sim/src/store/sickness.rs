@@ -154,12 +154,10 @@ impl LastingFault {
     }
 
     /// Returns true if a store with this fault must end up without leaders. A corrupt store only
-    /// gives up the affected regions, both ends of a cut link still reach a quorum, and a throttled
-    /// disk is fast under a light load.
+    /// gives up the affected regions, and both ends of a cut link still reach a quorum.
     pub(super) fn loses_leaders(self) -> bool {
-        use Sickness::{Corrupt, CorruptSeveral, CutLink, ThrottledDisk};
-        self.service() == Service::Full
-            && !matches!(self.kind, Corrupt | CorruptSeveral | CutLink | ThrottledDisk)
+        use Sickness::{Corrupt, CorruptSeveral, CutLink};
+        self.service() == Service::Full && !matches!(self.kind, Corrupt | CorruptSeveral | CutLink)
     }
 
     /// Interpolates geometrically by the strength.

@@ -29,6 +29,7 @@ pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope)] = &[
     ("health_ignores_evidence", Sickness::BlackHole, Scope::All),
     ("deaf_leader_stays_hibernated", Sickness::Deaf, Scope::Minority),
     ("heartbeat_waits_for_fsync", Sickness::SlowDisk, Scope::All),
+    ("busy_store_is_evicted", Sickness::ThrottledDisk, Scope::All),
     ("election_timeout_is_fixed", Sickness::SlowDisk, Scope::All),
     ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All),
 ];

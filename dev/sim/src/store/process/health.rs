@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
+use engine::WriteRate;
 use raftstore::store::{DiskSpace, Input};
 use store_control::{Change, Condition, HealthMonitor, Sample};
 
 use super::{ProcessContext, StepResult, StoreProcess, disk_delay};
 use crate::{
     counts::{count, count_by},
+    runner::Sickness,
     store::sickness::SPACE_LIMITS,
 };
 
 /// The interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The bytes per second of a disk that is not throttled.
+const FULL_BANDWIDTH: u64 = 1 << 20;
 
 /// The monitor, and what the store core has been told.
 pub(in crate::store) struct Health {
@@ -39,6 +44,7 @@ impl Health {
 impl StoreProcess {
     pub(super) fn check_health(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         self.check_space(context)?;
+        self.report_write_rate(context)?;
 
         let now = Duration::from_micros(self.clock_reading);
         if now >= self.health.sampled_at + SAMPLE_INTERVAL {
@@ -60,6 +66,21 @@ impl StoreProcess {
             self.input(Input::AvoidLeaders(avoids_leaders), context)?;
         }
         Ok(())
+    }
+
+    /// Tells the store what its engine would measure. The simulated flushes are too small for that.
+    fn report_write_rate(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let fault = context.harness.options.sickness;
+        if fault.is_none_or(|fault| fault.kind != Sickness::ThrottledDisk) {
+            return Ok(());
+        }
+
+        // The log and the engine each write every byte.
+        let bandwidth = context.disk.files.bandwidth;
+        let mut rate = WriteRate::default();
+        rate.limit = bandwidth.map(|bandwidth| bandwidth / 2);
+        rate.disk_speed = Some(bandwidth.unwrap_or(FULL_BANDWIDTH));
+        self.input(Input::WriteRate(rate), context)
     }
 
     /// Tells the store and the engine how much disk space is left.

@@ -173,11 +173,7 @@ impl StoreProcess {
 
     /// Returns the bytes of entries that wait in memory for the applier.
     pub(in crate::store) fn unapplied_bytes(&self) -> u64 {
-        let entries = self.tasks.iter().flat_map(|task| match task {
-            Task::Entries { entries, .. } => &entries[..],
-            _ => &[],
-        });
-        entries.map(|entry| entry.data.len() as u64).sum()
+        entry_bytes(&self.tasks)
     }
 
     pub(super) fn enqueue_apply(&mut self, task: Task, context: &mut ProcessContext<'_>) {
@@ -210,6 +206,11 @@ impl StoreProcess {
             count = count.min(SLOW_BATCH_TASKS);
         }
         let tasks: Vec<_> = self.tasks.drain(..count).collect();
+
+        // The engine writes the entries a second time, and delays the log's fsyncs with that.
+        let now = context.now();
+        context.disk.files.throttle(now, entry_bytes(&tasks));
+
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
         check_engine(context)?;
         context.harness.checker.on_apply(self.store_id, &*context.disk.engine(), &results);
@@ -300,6 +301,14 @@ impl StoreProcess {
         self.wake_applier(context);
         Ok(())
     }
+}
+
+fn entry_bytes<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> u64 {
+    let entries = tasks.into_iter().flat_map(|task| match task {
+        Task::Entries { entries, .. } => &entries[..],
+        _ => &[],
+    });
+    entries.map(|entry| entry.data.len() as u64).sum()
 }
 
 pub(super) fn is_corrupt_data(error: &Error) -> bool {

@@ -29,6 +29,9 @@ use crate::{counts::count, rng::pick};
 /// The probability per tick that the neighbour releases its grants.
 const RELEASE_PROBABILITY: f64 = 0.1;
 
+/// The size that each mutation counts against the write limit.
+const MUTATION_BYTES: u64 = 512;
+
 /// The settings of a run whose stores are overloaded, and clean up locks.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct OverloadOptions {
@@ -67,11 +70,14 @@ impl Admission {
         Rc::new(Admission { controller, neighbour: RefCell::default(), options, port })
     }
 
-    pub(in crate::store) fn tick(self: &Rc<Self>, rng: &mut Rng) {
+    pub(in crate::store) fn tick(self: &Rc<Self>, write_limit: Option<u64>, rng: &mut Rng) {
         let now = self.port.monotonic();
         let mut controller = self.controller.borrow_mut();
+        if write_limit.is_some() {
+            controller.activate(now);
+        }
         if controller.is_active() {
-            controller.tick(now, Load { busy_percent: 100, ..Load::default() });
+            controller.tick(now, Load { busy_percent: 100, write_limit, ..Load::default() });
         }
 
         if let Some(options) = self.options {
@@ -102,6 +108,7 @@ impl Admission {
         work.operation = BuildHasherDefault::<DefaultHasher>::new().hash_one((start_ts, key));
         if let Command::Prewrite(prewrite) = command {
             work.is_secondary = prewrite.mutations.iter().all(|it| it.key != prewrite.primary);
+            work.bytes = MUTATION_BYTES * prewrite.mutations.len() as u64;
         }
 
         self.controller.borrow_mut().observe(&mut work);
