@@ -13,7 +13,7 @@ import statistics
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import List
+from typing import Any, List, Sequence
 
 from cluster import Cluster
 from slow_disk import SlowDisk
@@ -38,22 +38,26 @@ WORKLOADS = {
 
 
 class Tinykv:
-    def __init__(self, binary: str, folder: Path, rows: int, stack: contextlib.ExitStack) -> None:
-        cluster = stack.enter_context(Cluster(binary, folder, 1, [MEMORY]))
+    """Loads `rows` values of 1,000 bytes into a cluster, and runs workloads on them."""
+
+    def __init__(self, binary: str, cluster: Cluster, rows: int) -> None:
         self.binary = binary
         self.options = f"-e {cluster.endpoints} --keys {rows} --value-size 1000 --keep -qo json"
         self.seed = 0
         self.rate("txn-read", 1, 1)
         self.options += " --no-load"
 
-    def rate(self, workload: str, clients: int, seconds: int) -> float:
+    def run(self, workload: str, clients: int, seconds: int) -> Any:
         # A repeated seed would find its keys in the cache.
         self.seed += 1
         run = f"--clients {clients} --seconds {seconds} --warmup 0 --seed {self.seed}"
         arguments = f"bench {workload} {run} {self.options}".split()
         report = json.loads(subprocess.check_output([self.binary, *arguments]))
         assert report["errors"] == 0, report["first_error"]
-        return report["ops_per_s"]
+        return report
+
+    def rate(self, workload: str, clients: int, seconds: int) -> float:
+        return self.run(workload, clients, seconds)["ops_per_s"]
 
 
 class Postgres:
@@ -64,7 +68,7 @@ class Postgres:
         shutil.chown(folder, "postgres")
 
         self.run("initdb", "--auth=peer", "--no-sync")
-        self.run("pg_ctl", "--log", f"{folder}/log", "-o", f"-h '' -k {folder}", "start")
+        self.run("pg_ctl", "--log", f"{folder}/log", "-o", f"-h '' -k {folder} -N 200", "start")
         stack.callback(self.run, "pg_ctl", "--mode=immediate", "stop")
 
         value = "rpad('', 1000, md5(k::text))"
@@ -78,8 +82,10 @@ class Postgres:
         command = [str(program), *arguments]
         return subprocess.check_output(command, user="postgres", cwd="/", env=env, text=True)
 
-    def rate(self, statements: List[str], clients: int, seconds: int) -> float:
-        arguments = ["--no-vacuum", f"--time={seconds}", f"--client={clients}"]
+    def rate(
+        self, statements: List[str], clients: int, seconds: int, options: Sequence[str] = ()
+    ) -> float:
+        arguments = ["--no-vacuum", f"--time={seconds}", f"--client={clients}", *options]
         for number, sql in enumerate(statements):
             keys = [f"\\set {key} random(1, {self.rows})\n" for key in re.findall(r"k\d+", sql)]
             script = self.folder / f"{number}.sql"
@@ -102,7 +108,8 @@ def main() -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.chmod(0o755)
         disk = SlowDisk(folder, stack)
-        tinykv = Tinykv(args.tinykv, disk.path / "tinykv", args.rows, stack)
+        cluster = stack.enter_context(Cluster(args.tinykv, disk.path / "tinykv", 1, [MEMORY]))
+        tinykv = Tinykv(args.tinykv, cluster, args.rows)
         postgres = Postgres(disk.path / "postgres", args.rows, stack)
 
         # Let both fill their own caches.
@@ -113,9 +120,11 @@ def main() -> None:
         for name, (clients, workload, statements) in WORKLOADS.items():
             ratios = []
             for _ in range(args.rounds):
-                with disk.cold(DELAY_SECONDS):
+                with disk.limited(DELAY_SECONDS):
+                    disk.evict()
                     ours = tinykv.rate(workload, clients, seconds)
-                with disk.cold(DELAY_SECONDS):
+                with disk.limited(DELAY_SECONDS):
+                    disk.evict()
                     theirs = postgres.rate(statements, clients, seconds)
                 print(f"{name}: tinykv {ours:.1f}/s, PostgreSQL {theirs:.1f}/s", flush=True)
                 ratios.append(ours / theirs)

@@ -4,9 +4,11 @@ The device is a loop device over a FUSE file. It needs root, Linux, libfuse and 
 """
 
 import contextlib
+import math
 import multiprocessing
 import os
 import subprocess
+import threading
 import time
 from pathlib import Path
 from typing import Any, Dict, Iterator, Optional
@@ -25,6 +27,11 @@ class DelayedFile(mfusepy.Operations):
     def __init__(self, image: Path) -> None:
         self.image = os.open(image, os.O_RDWR)
         self.delay = multiprocessing.RawValue("d")
+        # A request occupies the device for the longer of these two times.
+        self.seconds_per_request = multiprocessing.RawValue("d")
+        self.seconds_per_byte = multiprocessing.RawValue("d")
+        self.free_at = 0.0
+        self.lock = threading.Lock()
         self.mounted = multiprocessing.Event()
 
     def init_with_config(self, conn_info: Any, config_3: Any) -> None:
@@ -35,12 +42,20 @@ class DelayedFile(mfusepy.Operations):
         return {"st_mode": os.fstat(self.image).st_mode, "st_nlink": 1, "st_size": SIZE}
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
-        time.sleep(self.delay.value)
+        self.wait(size)
         return os.pread(self.image, size, offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
-        time.sleep(self.delay.value)
+        self.wait(len(data))
         return os.pwrite(self.image, data, offset)
+
+    def wait(self, size: int) -> None:
+        busy = max(self.seconds_per_request.value, size * self.seconds_per_byte.value)
+        with self.lock:
+            now = time.monotonic()
+            start = max(now, self.free_at)
+            self.free_at = start + busy
+        time.sleep(start - now + self.delay.value)
 
     def serve(self, path: Path) -> None:
         mfusepy.FUSE(self, str(path), foreground=True, max_threads=QUEUE_DEPTH)
@@ -72,17 +87,24 @@ class SlowDisk:
         subprocess.run(["mount", "-o", "noatime,noinit_itable", device, self.path], check=True)
         stack.callback(subprocess.check_call, ["umount", self.path])
 
-    @contextlib.contextmanager
-    def cold(self, delay_seconds: float) -> Iterator[None]:
-        """Evicts the large files from the page cache, and delays the requests."""
-        subprocess.run(["sync", "--file-system", self.path], check=True)
+    def evict(self) -> None:
+        """Evicts the large files from the page cache."""
         for path in filter(Path.is_file, self.path.rglob("*")):
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 if path.stat().st_size > 1 << 20:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
+    @contextlib.contextmanager
+    def limited(
+        self, delay_seconds: float, iops: float = math.inf, bandwidth: float = math.inf
+    ) -> Iterator[None]:
+        """Delays the requests, and limits their number and bytes per second."""
+        subprocess.run(["sync", "--file-system", self.path], check=True)
         self.file.delay.value = delay_seconds
+        self.file.seconds_per_request.value = 1 / iops
+        self.file.seconds_per_byte.value = 1 / bandwidth
         try:
             yield
         finally:
+            self.file.seconds_per_request.value = self.file.seconds_per_byte.value = 0
             self.file.delay.value = 0

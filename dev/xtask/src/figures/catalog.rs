@@ -29,7 +29,8 @@ pub(super) enum Tool {
     Chaos,
     Python,
     Scans,
-    Disk,
+    /// A script that emulates disks.
+    Disk(&'static str),
 }
 
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(super) struct Unit {
 
 const RATIO: Unit = unit("×");
 
-/// The successful operations in a surge, relative to the capacity.
+/// The successful operations of a period, relative to the capacity.
 const GOODPUT: Unit = Unit { can_be_zero: true, ..RATIO };
 
 /// The time after a surge, in steps of 5 s, until a normal load has been served.
@@ -145,8 +146,14 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
 
 /// Returns all benchmarks. Those that need other products come first, so that they fail early.
 pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
-    let mut benchmarks =
-        vec![scans(scale), cold_reads(scale), etcd(scale), overload(scale), python(scale)];
+    let mut benchmarks = vec![
+        scans(scale),
+        cold_reads(scale),
+        overwrites(scale),
+        etcd(scale),
+        overload(scale),
+        python(scale),
+    ];
     benchmarks.extend(failovers(scale));
     for &(name, tool, rows) in STAGES {
         let arguments =
@@ -179,7 +186,23 @@ fn cold_reads(scale: Scale) -> Benchmark {
         ("Half gets and half updates, 32 clients", "mixed", RATIO),
     ]);
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(800_000, 10_000));
-    Benchmark { name: "cold-reads", tool: Tool::Disk, arguments, figures }
+    let tool = Tool::Disk("tests/clients/disk_bench.py");
+    Benchmark { name: "cold-reads", tool, arguments, figures }
+}
+
+fn overwrites(scale: Scale) -> Benchmark {
+    let mut figures = Vec::new();
+    for (row, key, unit) in [
+        ("Written values, relative to the disk's bandwidth", "share", RATIO),
+        ("Throughput of the worst 10 s, relative to the median", "worst", GOODPUT),
+        ("Longest write", "longest", unit(" s")),
+    ] {
+        let columns = [("tinykv", ".tinykv", unit), ("PostgreSQL", ".postgres", unit)];
+        figures.extend(grid(&[(row, key)], &columns));
+    }
+    let arguments = scale.pick("--seconds 300 --rows 200000", "--seconds 10 --rows 10000").into();
+    let tool = Tool::Disk("tests/clients/overwrite_bench.py");
+    Benchmark { name: "overwrites", tool, arguments, figures }
 }
 
 fn etcd(scale: Scale) -> Benchmark {
@@ -301,7 +324,7 @@ impl Tool {
             Tool::Chaos => "chaos",
             Tool::Python => "tests/clients/python_bench.py",
             Tool::Scans => "tests/clients/scan_bench.py",
-            Tool::Disk => "tests/clients/disk_bench.py",
+            Tool::Disk(script) => script,
         }
     }
 }

@@ -23,6 +23,8 @@ const SPEED: &str = "A factor of two, by which the speed of a shared machine var
 const LIGHT: &str = "A factor of two. The figure is a ratio of two short latencies.";
 const TAIL: &str = "A factor of three, because a tail latency rests on a few requests.";
 const OUTAGE: &str = "50%, because the randomized election timeout dominates an outage.";
+const STEADY: &str =
+    "The requirement for writes at the disk's limit, which the sizing page relies on.";
 const PEER: &str = "The figure measures another product.";
 const SURGE: &str = "Successive records differ severalfold, so meeting a floor would be luck.";
 
@@ -111,6 +113,14 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
         ("Recovery, failing fast: raw writes of 10 keys", Report, SURGE),
         ("Recovery, failing fast: transactions of 10 keys", Report, SURGE),
         ("Recovery, failing fast: transfers", Report, SURGE),
+    ]),
+    ("overwrites", &[
+        ("Longest write: PostgreSQL", Report, PEER),
+        ("Longest write: tinykv", AtMost(3.0), STEADY),
+        ("Throughput of the worst 10 s, relative to the median: PostgreSQL", Report, PEER),
+        ("Throughput of the worst 10 s, relative to the median: tinykv", AtLeast(0.6), STEADY),
+        ("Written values, relative to the disk's bandwidth: PostgreSQL", Report, PEER),
+        ("Written values, relative to the disk's bandwidth: tinykv", AtLeast(0.1), STEADY),
     ]),
     ("puts", &[
         ("p50 with one client", AtMost(0.66), RATIO),

@@ -72,7 +72,7 @@ impl Tools<'_> {
                 command = with_timeout(TIMEOUT, venv(&cache("clients")?, PYTHON_BASELINE)?);
                 command.env("PYTHONPATH", self.python_path()?).arg(tool.name()).arg(tinykv);
             }
-            Tool::Disk => {
+            Tool::Disk(_) => {
                 command = with_timeout(TIMEOUT, venv(&cache("clients")?, "mfusepy==3.2.0")?);
                 command.arg(tool.name()).arg(tinykv);
             }
@@ -128,7 +128,7 @@ pub(super) fn parse(benchmark: &Benchmark, output: &str) -> anyhow::Result<Value
             ensure!(report["failures"] == 0, "{} requests or stores failed", report["failures"]);
             &report["figures"]
         }
-        Tool::GoBench | Tool::Python | Tool::Scans | Tool::Disk => &report["figures"],
+        Tool::GoBench | Tool::Python | Tool::Scans | Tool::Disk(_) => &report["figures"],
         Tool::Chaos => &report,
     };
 
