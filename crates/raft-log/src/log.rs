@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -161,11 +162,16 @@ impl RaftLog {
             (entries, reads)
         };
 
+        let mut ahead = reads.iter();
+        ahead.by_ref().take(READS_AHEAD).for_each(Read::prefetch);
         for read in &reads {
             assert!(
                 runtime::blocking::may_wait(),
                 "the log is read under a policy that forbids it"
             );
+            if let Some(next) = ahead.next() {
+                next.prefetch();
+            }
             let result = read.perform(&self.shared.options.keyring, region, &mut entries);
             // A failed read poisons the log, as it does in the storage engine.
             result.map_err(|error| self.shared.poison.set(error))?;
@@ -371,6 +377,14 @@ fn collect_cached(
     (entries, uncached)
 }
 
+/// The entries of a region are scattered over the log. One disk read at a time is slower than the
+/// writers on a busy disk, and a follower would then never catch up.
+const READS_AHEAD: usize = 3;
+
+/// A prefetch covers whole chunks of this size, which cost a volume little more than one page. A
+/// store that was away lags in all regions, so it also needs the other entries in them.
+const PREFETCH_CHUNK_BYTES: u64 = 64 << 10;
+
 /// A single disk read that covers adjacent entries.
 struct Read {
     file: Arc<SegmentFile>,
@@ -404,6 +418,17 @@ fn end_offset(location: &Location) -> u64 {
 }
 
 impl Read {
+    fn range(&self) -> Range<u64> {
+        let last = self.locations.last().expect("read should cover at least one entry");
+        u64::from(self.locations[0].offset)..end_offset(last)
+    }
+
+    fn prefetch(&self) {
+        let Range { start, end } = self.range();
+        let start = start - start % PREFETCH_CHUNK_BYTES;
+        self.file.prefetch(start, end.next_multiple_of(PREFETCH_CHUNK_BYTES) - start);
+    }
+
     /// Reads the entries from disk into `entries`, verifies their checksums and decrypts them.
     fn perform(
         &self,
@@ -411,9 +436,8 @@ impl Read {
         region: u64,
         entries: &mut [LogEntry],
     ) -> disk::Result<()> {
-        let start = u64::from(self.locations[0].offset);
-        let last = self.locations.last().expect("read should cover at least one entry");
-        let mut bytes = vec![0; (end_offset(last) - start) as usize];
+        let Range { start, end } = self.range();
+        let mut bytes = vec![0; (end - start) as usize];
         self.file.read(&mut bytes, start)?;
         let mut rest = Bytes::from(bytes);
         for (location, entry) in self.locations.iter().zip(&mut entries[self.first..]) {

@@ -72,6 +72,11 @@ impl SegmentFile {
         read.map_err(|error| io_error("read of a raft log file", &self.path, error))
     }
 
+    /// Starts to read a range into the page cache.
+    pub(crate) fn prefetch(&self, offset: u64, len: u64) {
+        self.file.prefetch(offset, len);
+    }
+
     /// Like [`read`](SegmentFile::read). Returns true if the page cache is known to lack the bytes.
     pub(crate) fn read_noting_miss(&self, bytes: &mut [u8], offset: u64) -> disk::Result<bool> {
         match self.file.read_cached(bytes, offset) {

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     File, Fs,
-    fs::{FileLock, Stat, is_out_of_descriptors},
+    fs::{Cached, FileLock, Stat, is_out_of_descriptors},
 };
 
 /// Supplies a resource that has run out.
@@ -132,6 +132,14 @@ impl File for Retrying<dyn File> {
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.inner.read_exact_at(bytes, offset)
+    }
+
+    fn read_cached(&self, bytes: &mut [u8], offset: u64) -> Cached {
+        self.inner.read_cached(bytes, offset)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.inner.prefetch(offset, len);
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -12,9 +12,9 @@ mod removal_guard;
 pub(super) mod repair;
 pub(super) mod watchdog;
 
-use types::{PeerId, RegionError, RegionId, StoreId, health::Problem};
+use types::{PeerId, PeerRole, RegionError, RegionId, StoreId, health::Problem};
 
-use super::{DiskSpace, Store};
+use super::{Context, DiskSpace, Store};
 use crate::{message::StoreStatus, peer::Peer};
 
 /// The maximum number of corrupt regions that a store lists.
@@ -105,6 +105,7 @@ impl<A> Store<A> {
         self.backlog.tick(&mut self.cx, !self.unpersisted.is_empty());
         self.tick_repairs();
         self.rates.tick(&self.cx);
+        self.fetcher.tick(self.rates.limit());
         self.publish_status();
 
         self.send_echoes();
@@ -133,6 +134,18 @@ impl<A> Store<A> {
             disk_speed,
         };
         self.send_status(status);
+    }
+
+    /// Returns whether a region has lost voters, and needs all the others for its quorum. The
+    /// `recipient` of a snapshot counts as lost.
+    pub fn lacks_redundancy(&self, region_id: RegionId, recipient: PeerId) -> bool {
+        let Context { config, links, peers, ticks, .. } = &self.cx;
+        let Some(leader) = peers.get(&region_id) else { return false };
+        let voters = || leader.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        let is_up = |store| store == config.store_id || links.is_reachable(config, *ticks, store);
+
+        let working = voters().filter(|peer| peer.id != recipient && is_up(peer.store_id)).count();
+        working < voters().count() && working <= voters().count() / 2 + 1
     }
 
     /// Checks that a requested transferee could serve as soon as it leads. It must first apply its log.

@@ -13,7 +13,7 @@ use std::{
 use types::sync::{Mutex, RwLock};
 
 use super::Kind;
-use crate::{File, Fs};
+use crate::{File, Fs, fs::Cached};
 
 const COPY_BYTES: usize = 1 << 20;
 
@@ -225,6 +225,14 @@ impl File for GuardedFile {
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.guarded.file.read().read_exact_at(bytes, offset)
+    }
+
+    fn read_cached(&self, bytes: &mut [u8], offset: u64) -> Cached {
+        self.guarded.file.read().read_cached(bytes, offset)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.guarded.file.read().prefetch(offset, len);
     }
 
     fn sync(&self) -> io::Result<()> {

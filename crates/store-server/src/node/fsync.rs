@@ -18,7 +18,7 @@ use std::{
 
 use runtime::{
     Fs,
-    fs::{File, FileLock},
+    fs::{Cached, File, FileLock},
 };
 
 use super::slow_reads::SlowFile;
@@ -115,6 +115,14 @@ impl File for SyncedFile {
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(bytes, offset)
+    }
+
+    fn read_cached(&self, bytes: &mut [u8], offset: u64) -> Cached {
+        self.file.read_cached(bytes, offset)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.file.prefetch(offset, len);
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -100,6 +100,28 @@ fn leaders_share_the_rate_of_their_slowest_follower() {
 }
 
 #[test]
+fn follower_catches_up_at_the_write_limit_unless_the_quorum_needs_it() {
+    let mut config = StoreConfig::new(StoreId(0));
+    config.core.max_message_bytes = 4 << 10;
+    let log = raft_log::Options { cache_bytes: 0, ..Default::default() };
+    let mut cluster = Cluster::with_log_options(1, 3, 3, config, log);
+    must_put(&mut cluster, "a", "old");
+    move_leader(&mut cluster, "a", LEADER);
+    cluster.crash(THIRD);
+    overwrite(&mut cluster, 50);
+
+    set_rate(&mut cluster, LEADER, Some(8000), None);
+    cluster.start(THIRD);
+    ticks(&mut cluster, 60);
+    let received = super::log(&cluster, THIRD).live_bytes;
+    assert!((30_000..120_000).contains(&received), "{received} bytes have arrived in 6 s");
+
+    set_rate(&mut cluster, LEADER, Some(1), None);
+    cluster.crash(SECOND);
+    must_put(&mut cluster, "a", "new");
+}
+
+#[test]
 fn gc_backlog_limits_only_a_busy_store() {
     let mut cluster = cluster(1);
     let mut rate = engine::WriteRate::default();
