@@ -17,6 +17,9 @@ const SCALE: u64 = 256;
 /// The cost by which a flow may get ahead of another.
 const TOLERANCE: u64 = 128;
 
+/// At each cleanup, a flow loses savings of this fraction (1/n) of the tolerance.
+const EXPIRY_DIVISOR: i64 = 4;
+
 /// With more flows than this, the tolerance shrinks. That bounds the wait while all others catch up.
 const TOLERANT_FLOWS_MAX: u64 = 8;
 
@@ -113,9 +116,16 @@ impl FairQueue {
         }
     }
 
-    /// Forgets the flows that have been empty since the previous call.
+    /// Forgets the flows that have been empty since the previous call, and a part of the savings of
+    /// the others. Equal flows would otherwise drift apart by chance. The one that is ahead would
+    /// then collect all waiting requests of a closed loop.
     pub(super) fn forget_idle_flows(&mut self) {
-        self.flows.retain(|_, flow| {
+        let expired = self.tolerance() / EXPIRY_DIVISOR;
+        self.flows.retain(|&key, flow| {
+            let was_waiting = self.by_time.remove(&(flow.time, key));
+            flow.time += (self.clock - flow.time).clamp(0, expired);
+            self.by_time.extend(was_waiting.then_some((flow.time, key)));
+
             flow.queue.forget_idle_flows();
             std::mem::take(&mut flow.is_recent) || !flow.queue.by_rank.is_empty()
         });

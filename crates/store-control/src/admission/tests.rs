@@ -123,6 +123,31 @@ fn light_client_overtakes_a_backlog() {
     }
 }
 
+#[test]
+fn connection_that_was_once_ahead_does_not_keep_the_longest_queue() {
+    let mut lane = BusyLane::new(LIMITS);
+    let mut arrivals = 0;
+    let mut push = |lane: &mut BusyLane, port: usize| {
+        arrivals += 1;
+        let client = client(1, port as u16, None, "");
+        lane.push(["first", "second"][port], Work { client, ..work(Kind::New, arrivals) });
+    };
+    (0..500).for_each(|_| push(&mut lane, 0));
+    lane.serve(400);
+
+    // The client now uses both connections in turn.
+    for _ in 0..20 {
+        for request in 0..100 {
+            push(&mut lane, request % 2);
+            lane.serve(1);
+        }
+        lane.controller.lanes[Lane::Read as usize].queue.forget_idle_clients();
+    }
+
+    let waiting = lane.serve(100);
+    assert_eq!(waiting.iter().filter(|name| **name == "first").count(), 50);
+}
+
 /// Runs closed loops of writes with these sizes for 20 s, under a limit of 1 MB/s. Returns the bytes
 /// per second of each loop, and its longest wait in milliseconds.
 fn run_limited(writers: &[(Kind, u64)]) -> Vec<(u64, u64)> {
@@ -130,7 +155,7 @@ fn run_limited(writers: &[(Kind, u64)]) -> Vec<(u64, u64)> {
     let mut results = vec![(0, 0); writers.len()];
     let mut arrivals = vec![None; writers.len()];
 
-    for now in (0..20_000).step_by(50) {
+    for now in (50..=20_000).step_by(50) {
         controller.tick(ms(now), Load { write_limit: Some(1_000_000), ..Load::default() });
         let mut admitted = Vec::new();
         for (id, &(kind, bytes)) in writers.iter().enumerate() {
