@@ -185,6 +185,15 @@ impl Core {
             .with_sequence(|seqno| self.write_batch(batch, deletion_seqno, seqno, on_progress))
     }
 
+    /// Returns the size at which a flush starts another SST. An SST keeps its disk space until the
+    /// sweep has passed its last key, so a flush writes several while the sweep is behind.
+    fn flushed_sst_bytes(&self) -> u64 {
+        const PARTS: u64 = 4;
+        let Options { sst_bytes, memtable_bytes, .. } = self.files.options;
+        let is_behind = self.compactor.write_rate().limit.is_some();
+        if is_behind { (memtable_bytes / PARTS).min(sst_bytes) } else { 2 * sst_bytes }
+    }
+
     fn write_batch(
         &self,
         batch: WriteBatch,
@@ -192,7 +201,7 @@ impl Core {
         seqno: u64,
         on_progress: &mut dyn FnMut(u64),
     ) -> Result<()> {
-        let sst_bytes = 2 * self.files.options.sst_bytes;
+        let sst_bytes = self.flushed_sst_bytes();
         let mut allowance = self.space.admit_flush(&batch);
         let mut ops = batch.into_ops().into_iter().peekable();
         let mut changes = Vec::new();

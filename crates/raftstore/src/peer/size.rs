@@ -70,7 +70,7 @@ pub(crate) struct ApproximateSize {
 /// every peer holds them.
 #[derive(Debug, Default)]
 struct Changes {
-    put_bytes: u64,
+    put_bytes: u32,
     puts: u32,
     /// The number of deleted records outside the lock column family. A range deletion may have
     /// deleted everything, so it sets the maximum.
@@ -90,7 +90,7 @@ impl ApproximateSize {
         }
 
         let changes = &mut self.changes;
-        changes.put_bytes = changes.put_bytes.saturating_add(written.bytes);
+        changes.put_bytes = changes.put_bytes.saturating_add(narrow(written.bytes));
         changes.puts = changes.puts.saturating_add(narrow(written.keys));
         changes.deletes = match written.range_deletes {
             0 => changes.deletes.saturating_add(narrow(written.deletes - written.lock_deletes)),
@@ -122,13 +122,13 @@ impl ApproximateSize {
 
     /// Returns the size if no put since the last measurement has replaced a value.
     pub(crate) fn bytes_max(&self) -> u64 {
-        self.bytes.saturating_add(self.changes.put_bytes)
+        self.bytes.saturating_add(self.changes.put_bytes.into())
     }
 
     /// Returns whether the size is unknown or the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits
-            || self.changes.put_bytes >= limits.split_bytes / CHANGE_DIVISOR
+            || self.changes.put_bytes >= narrow(limits.split_bytes / CHANGE_DIVISOR)
             || u64::from(self.changes.puts) >= limits.split_keys / CHANGE_DIVISOR
     }
 
@@ -141,7 +141,7 @@ impl ApproximateSize {
     /// Returns whether the size is unknown, or a whole region's worth has been written since.
     pub(crate) fn may_have_doubled(&self, limits: &SplitLimits) -> bool {
         !self.is_known()
-            || self.changes.put_bytes >= limits.split_bytes
+            || self.changes.put_bytes >= narrow(limits.split_bytes)
             || u64::from(self.changes.puts) >= limits.split_keys
     }
 
@@ -154,7 +154,8 @@ impl ApproximateSize {
             _ => Some(Urgency::Low),
         };
         let is_small = self.is_known() && self.bytes <= SMALL_BYTES_MAX;
-        let after_puts = if is_small { urgency(self.changes.put_bytes, self.bytes) } else { None };
+        let after_puts =
+            if is_small { urgency(self.changes.put_bytes.into(), self.bytes) } else { None };
 
         // No deletion is negligible, because a few values can make up most of a region.
         let after_any_delete = (self.deletes() > 0).then_some(Urgency::Low);

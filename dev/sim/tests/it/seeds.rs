@@ -145,6 +145,7 @@ fn liveness_mode_catches_all_its_mutants() {
         "an outage is not healthy",
         "requests finish in time",
         "requests finish in time",
+        "equal stores keep leading",
         "requests finish in time",
         "scheduler keeps running",
     ];
