@@ -58,6 +58,8 @@ pub struct Options {
     /// The memory that the page cache can probably give to SSTs. Only the default engine uses this
     /// option. It keeps new SSTs cached while all of them fit.
     pub page_cache_bytes: u64,
+    /// The pacer of the disk, if other engines use it too. Only the default engine uses this option.
+    pub pacer: Option<Arc<crate::Pacer>>,
     /// The size at which a memtable is flushed. The default engine's only memtable is its write
     /// buffer, which may use up to twice this much memory. RocksDB has a few memtables per column
     /// family.
@@ -98,6 +100,7 @@ impl Default for Options {
             row_cache_bytes: 64 << 20,
             index_bytes: 128 << 20,
             page_cache_bytes: 0,
+            pacer: None,
             memtable_bytes: 32 << 20,
             sst_bytes: 64 << 20,
             block_bytes: 4 << 10,

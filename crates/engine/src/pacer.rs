@@ -4,6 +4,8 @@
 //! Each read or write of an SST takes slots while it is in flight. Requests and background work
 //! have separate sets of slots, so neither can starve the other. The size of each set follows the
 //! disk's latency (`depth.rs`). Background work tolerates less latency, and so yields to requests.
+//! Snapshots have a third set, which never falls below a share of the I/O in flight. A saturated
+//! store could otherwise not send away the data that saturates it.
 
 mod depth;
 
@@ -15,7 +17,10 @@ use std::{
     time::Duration,
 };
 
-use runtime::{Clock, blocking};
+use runtime::{
+    Clock,
+    blocking::{self, Priority},
+};
 use types::{Histogram, sync::Mutex};
 
 use self::depth::Depth;
@@ -35,6 +40,18 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The store counts as short of page cache for this long after a request has read from disk.
 const SHORTAGE: Duration = Duration::from_secs(10);
 
+/// Moves get at least one slot per this many of other work, and repairs per that many. A slot of a
+/// snapshot usually transfers more than that of a request, so their shares of the time are larger.
+const SLOTS_PER_MOVE: u64 = 8;
+const SLOTS_PER_REPAIR: u64 = 3;
+
+/// Requests fill a small disk with a few slots, so one more would be a large share. Background work
+/// then pauses, and takes one slot per this many.
+const SLOTS_PER_BACKGROUND: u64 = 32;
+
+/// The snapshots keep the slots of a repair for this long after its last operation.
+const REPAIR_PERIOD: Duration = Duration::from_secs(1);
+
 /// The reason for a read or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
@@ -44,8 +61,12 @@ pub(crate) enum Class {
     Flush,
     /// A compaction.
     Compaction,
-    /// A snapshot, a backup, GC or a check.
+    /// A backup, GC or a check.
     Background,
+    /// A snapshot.
+    Move,
+    /// A snapshot of a region that has no redundancy left. It goes before other snapshots.
+    Repair,
     /// The scrub, which must not be served from a cache.
     Scrub,
 }
@@ -53,7 +74,12 @@ pub(crate) enum Class {
 impl Class {
     /// Returns the class that applies on the current thread.
     pub(crate) fn effective(self) -> Class {
-        if self == Class::Request && blocking::is_background() { Class::Background } else { self }
+        match (self, blocking::priority()) {
+            (Class::Request | Class::Background, Priority::Background) => Class::Background,
+            (Class::Request | Class::Background, Priority::Move) => Class::Move,
+            (Class::Request | Class::Background, Priority::Repair) => Class::Repair,
+            _ => self,
+        }
     }
 }
 
@@ -71,7 +97,7 @@ pub struct IoStatistics {
     pub depth: u64,
 }
 
-/// Paces the disk I/O of one engine.
+/// Paces the I/O of the engines on one disk.
 pub struct Pacer {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
@@ -80,10 +106,11 @@ pub struct Pacer {
 struct State {
     requests: Queue,
     background: Queue,
-    /// Background work starts no operation before this time.
-    pause_until: Duration,
-    /// Whether a flush is running or compactions are in debt. A pause would then delay writers.
-    has_backlog: bool,
+    snapshots: Queue,
+    /// The number of engines that flush, or whose compactions are in debt. A pause would delay
+    /// their writers.
+    backlogs: u64,
+    repair_until: Duration,
     shortage_until: Duration,
     /// Whether the last operation took as long as a disk does.
     is_slow: bool,
@@ -91,6 +118,10 @@ struct State {
 
 struct Queue {
     depth: Depth,
+    /// The slots that are guaranteed, whatever the latency.
+    floor: u64,
+    /// No operation that may pause starts before this time.
+    pause_until: Duration,
     in_flight: u64,
     waiting: VecDeque<Thread>,
     statistics: IoStatistics,
@@ -109,9 +140,12 @@ pub(crate) struct Slots<'a> {
 }
 
 impl Pacer {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Pacer {
+    /// Creates the pacer of an idle disk.
+    pub fn new(clock: Arc<dyn Clock>) -> Pacer {
         let queue = |depth| Queue {
             depth,
+            floor: 0,
+            pause_until: Duration::ZERO,
             in_flight: 0,
             waiting: VecDeque::new(),
             statistics: IoStatistics::default(),
@@ -119,15 +153,16 @@ impl Pacer {
         let state = State {
             requests: queue(Depth::REQUESTS),
             background: queue(Depth::BACKGROUND),
-            pause_until: Duration::ZERO,
-            has_backlog: false,
+            snapshots: queue(Depth::BACKGROUND),
+            backlogs: 0,
+            repair_until: Duration::ZERO,
             shortage_until: Duration::ZERO,
             is_slow: false,
         };
         Pacer { clock, state: Mutex::new(state) }
     }
 
-    /// Returns the statistics of requests, and those of background work.
+    /// Returns the statistics of requests, and those of background work and snapshots.
     pub fn statistics(&self) -> [IoStatistics; 2] {
         let state = self.state.lock();
         [&state.requests, &state.background]
@@ -144,8 +179,15 @@ impl Pacer {
         let arrival = self.clock.monotonic();
         let current = thread::current();
         let mut state = self.state.lock();
+        state.guarantee_share(class, arrival);
+        let position = match class {
+            Class::Flush | Class::Repair => 0,
+            // Writers depend on the compaction, so it takes turns with all threads of a backup.
+            Class::Compaction if state.backlogs > 0 => 1,
+            _ => usize::MAX,
+        };
         let waiting = &mut state.queue(class).waiting;
-        waiting.insert(if class == Class::Flush { 0 } else { waiting.len() }, current.clone());
+        waiting.insert(position.min(waiting.len()), current.clone());
 
         let mut now = arrival;
         while now < arrival + WAIT_MAX && !state.queue(class).is_turn_of(&current) {
@@ -156,12 +198,13 @@ impl Pacer {
         }
 
         let has_few_requests = state.requests.depth.is_unloaded(state.requests.in_flight + 1);
-        let may_pause = class != Class::Request && !state.has_backlog;
-        let pause = if may_pause { state.pause_until.saturating_sub(now) } else { Duration::ZERO };
+        let pause_until = if state.may_pause(class) { state.queue(class).pause_until } else { now };
+        let pause = pause_until.saturating_sub(now);
+        state.statistics(class).paced += now - arrival + pause;
+
         let queue = state.queue(class);
         let count = wanted.min(queue.free_slots()).max(1);
         queue.in_flight += count;
-        queue.statistics.paced += now - arrival + pause;
         let position = queue.waiting.iter().position(|thread| thread.id() == current.id());
         queue.waiting.remove(position.expect("a waiting thread should be in its queue"));
         if queue.free_slots() > 0 {
@@ -179,9 +222,18 @@ impl Pacer {
         Slots { pacer: self, class, count, start: now, was_unloaded, reads: 0, read_bytes: 0 }
     }
 
-    /// Sets whether writers depend on the progress of background work, which then never pauses.
-    pub(crate) fn set_backlog(&self, has_backlog: bool) {
-        self.state.lock().has_backlog = has_backlog;
+    /// Records that the writers of an engine have begun or ceased to depend on the progress of
+    /// background work, which does not pause meanwhile.
+    pub(crate) fn change_backlog(&self, has_backlog: bool) {
+        let backlogs = &mut self.state.lock().backlogs;
+        let changed = backlogs.checked_add_signed(if has_backlog { 1 } else { -1 });
+        *backlogs = changed.expect("a backlog should begin before it ends");
+    }
+
+    /// Returns whether a snapshot is using the disk.
+    pub(crate) fn is_moving(&self) -> bool {
+        let snapshots = &self.state.lock().snapshots;
+        snapshots.in_flight > 0 || !snapshots.waiting.is_empty()
     }
 
     /// Returns whether recent reads have reached the disk, judging by their latency.
@@ -197,13 +249,54 @@ impl Pacer {
 
 impl State {
     fn queue(&mut self, class: Class) -> &mut Queue {
-        if class == Class::Request { &mut self.requests } else { &mut self.background }
+        match class {
+            Class::Request => &mut self.requests,
+            Class::Move | Class::Repair => &mut self.snapshots,
+            _ => &mut self.background,
+        }
+    }
+
+    fn statistics(&mut self, class: Class) -> &mut IoStatistics {
+        let queue = if class == Class::Request { &mut self.requests } else { &mut self.background };
+        &mut queue.statistics
+    }
+
+    /// Adapts the slots of snapshots to the other I/O, before an operation of `class`.
+    fn guarantee_share(&mut self, class: Class, now: Duration) {
+        if class == Class::Repair {
+            self.repair_until = now + REPAIR_PERIOD;
+        }
+        let others = self.requests.in_flight + self.background.in_flight;
+        self.snapshots.floor = if now < self.repair_until {
+            (others / SLOTS_PER_REPAIR).max(2)
+        } else {
+            others / SLOTS_PER_MOVE
+        };
+    }
+
+    /// Returns whether an operation may wait, to spare requests or the budget of a volume with time
+    /// slices. A move does not wait if requests spend that budget anyway.
+    fn may_pause(&self, class: Class) -> bool {
+        match class {
+            Class::Request | Class::Repair => false,
+            Class::Move => self.backlogs == 0 && self.requests.waiting.is_empty(),
+            _ => self.backlogs == 0,
+        }
     }
 }
 
 impl Queue {
     fn free_slots(&self) -> u64 {
-        self.depth.slots().saturating_sub(self.in_flight)
+        self.depth.slots().max(self.floor).saturating_sub(self.in_flight)
+    }
+
+    /// Returns how long background work should pause for this queue, after an operation of `latency`.
+    /// The pause shrinks to nothing as this queue empties.
+    fn yield_time(&self, latency: Duration) -> Duration {
+        let slots = self.depth.slots();
+        let fill = self.in_flight.min(slots) as f64 / slots as f64;
+        let factor = SLOTS_PER_BACKGROUND.saturating_sub(slots) as f64 / slots as f64;
+        latency.mul_f64(fill * factor).min(WAIT_MAX / 4)
     }
 
     fn is_turn_of(&self, thread: &Thread) -> bool {
@@ -236,8 +329,19 @@ impl Drop for Slots<'_> {
             state.shortage_until = now + SHORTAGE;
         }
 
-        if is_slow && self.class != Class::Request && !state.has_backlog {
-            state.pause_until = now + state.background.depth.avoid_stalls(self.count, latency);
+        let statistics = state.statistics(self.class);
+        statistics.read_bytes += self.read_bytes;
+        for _ in 0..self.reads {
+            statistics.read_micros.add(latency.as_micros() as u64);
+        }
+
+        if is_slow && state.may_pause(self.class) {
+            let is_move = self.class == Class::Move;
+            let for_requests =
+                if is_move { Duration::ZERO } else { state.requests.yield_time(latency) };
+            let queue = state.queue(self.class);
+            queue.pause_until =
+                now + queue.depth.avoid_stalls(self.count, latency).max(for_requests);
         }
 
         let queue = state.queue(self.class);
@@ -246,13 +350,12 @@ impl Drop for Slots<'_> {
         if is_slow {
             queue.depth.observe(self.count, latency, self.was_unloaded);
         }
-        queue.statistics.read_bytes += self.read_bytes;
-        for _ in 0..self.reads {
-            queue.statistics.read_micros.add(latency.as_micros() as u64);
-        }
         queue.wake_first();
     }
 }
+
+// Engine options contain a pacer, and a panic while an engine opens leaves its counts intact.
+impl std::panic::RefUnwindSafe for Pacer {}
 
 impl fmt::Debug for Pacer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -290,5 +393,42 @@ mod tests {
             drop(backup);
         });
         assert_eq!(*order.lock(), [Class::Flush, Class::Scrub, Class::Compaction]);
+    }
+
+    #[test]
+    fn background_work_pauses_only_while_requests_fill_a_small_disk() {
+        let ms = Duration::from_millis;
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let pacer = Pacer::new(clock.clone());
+        let pause = || pacer.state.lock().requests.yield_time(ms(10));
+
+        // The latency takes the depth of requests from its initial value to its minimum.
+        for round in 0..10 {
+            let _slots = pacer.acquire(Class::Request, u64::MAX);
+            assert!(round > 0 || pause().is_zero(), "a deep disk has slots for all");
+            clock.advance(ms(100));
+        }
+        assert_eq!(pause(), ms(0), "no request is in flight");
+
+        let requests = pacer.acquire(Class::Request, u64::MAX);
+        assert_eq!((requests.count, pause()), (4, ms(70)));
+    }
+
+    #[test]
+    fn snapshots_keep_a_share_of_a_saturated_disk() {
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let pacer = Pacer::new(clock.clone());
+        let _requests = pacer.acquire(Class::Request, 47);
+        let _compaction = pacer.acquire(Class::Compaction, 1);
+
+        // The latency of the busy disk takes the depth to its minimum.
+        for _ in 0..100 {
+            let _slots = pacer.acquire(Class::Move, 1);
+            clock.advance(Duration::from_millis(10));
+        }
+        assert_eq!(pacer.state.lock().snapshots.depth.slots(), 1);
+
+        assert_eq!(pacer.acquire(Class::Move, u64::MAX).count, 6);
+        assert_eq!(pacer.acquire(Class::Repair, u64::MAX).count, 16);
     }
 }

@@ -663,7 +663,12 @@ impl Engine for WriteBuffer {
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
         // The tombstones may take only a small part of the buffer.
         let keys_max = SMALL_RANGE_KEYS.min(self.core.limit / CHANGE_OVERHEAD / 32);
-        let batch = delete_each(&self.core.view(), cf, range, keys_max)?;
+
+        // The estimate spares a disk read in each run.
+        let bytes = or_if_corrupt(self.core.engine.approximate_size(cf, range), u64::MAX)?;
+        let is_large = bytes > 2 * SMALL_RANGE_BYTES as u64;
+        let batch =
+            if is_large { None } else { delete_each(&self.core.view(), cf, range, keys_max)? };
         self.write(batch.unwrap_or_else(|| {
             let mut batch = WriteBatch::new();
             batch.delete_range(cf, range.clone());

@@ -87,7 +87,8 @@ pub enum Input<A> {
     WriteRate(engine::WriteRate),
     /// The backlog of MVCC GC, as a percentage of the backlog from which it limits writes.
     GcDebt(u64),
-    /// Sets whether the exact measurements of regions slow down, because clients need the CPU.
+    /// Sets whether the exact measurements of regions slow down, because clients need the CPU or
+    /// the disk.
     ThrottleScans(bool),
     /// Whether no client uses the cluster, so that probes should not write.
     Idle(bool),

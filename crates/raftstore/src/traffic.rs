@@ -76,6 +76,8 @@ pub struct Traffic {
     pub bytes_read: u64,
     /// The number of keys read.
     pub keys_read: u64,
+    /// The number of times that reads have waited for the disk.
+    pub disk_reads: u64,
     /// The size of the records put and of the keys deleted.
     pub bytes_written: u64,
     /// The number of records put or deleted. A transaction writes several records per user key.
@@ -104,6 +106,7 @@ impl Traffic {
         Traffic {
             bytes_read: operation(self.bytes_read, other.bytes_read),
             keys_read: operation(self.keys_read, other.keys_read),
+            disk_reads: operation(self.disk_reads, other.disk_reads),
             bytes_written: operation(self.bytes_written, other.bytes_written),
             keys_written: operation(self.keys_written, other.keys_written),
             queries: std::array::from_fn(|at| operation(self.queries[at], other.queries[at])),

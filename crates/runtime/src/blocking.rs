@@ -16,10 +16,23 @@ enum OnMiss {
     Forbid,
 }
 
+/// The purpose of a thread's disk I/O, which determines its share of a busy disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// A client waits for the I/O.
+    Request,
+    /// The I/O yields to that of clients.
+    Background,
+    /// The I/O copies a replica, and has a guaranteed share.
+    Move,
+    /// The I/O copies a replica of a region that one more failure would stop.
+    Repair,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Policy {
     on_miss: OnMiss,
-    is_background: bool,
+    priority: Priority,
     is_probing: bool,
     is_cold: bool,
 }
@@ -28,7 +41,7 @@ thread_local! {
     static POLICY: Cell<Policy> = const {
         Cell::new(Policy {
             on_miss: OnMiss::Wait,
-            is_background: false,
+            priority: Priority::Request,
             is_probing: false,
             is_cold: false,
         })
@@ -60,7 +73,12 @@ pub fn allow<T>(work: impl FnOnce() -> T) -> T {
 
 /// Runs `work`, whose disk reads yield to those of clients.
 pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
-    with_policy(Policy { is_background: true, ..POLICY.get() }, work)
+    with_priority(Priority::Background, work)
+}
+
+/// Runs `work`, whose disk I/O has this priority.
+pub fn with_priority<T>(priority: Priority, work: impl FnOnce() -> T) -> T {
+    with_policy(Policy { priority, ..POLICY.get() }, work)
 }
 
 /// Returns whether a read may wait for the disk.
@@ -77,9 +95,9 @@ pub fn may_wait() -> bool {
     on_miss != OnMiss::Fail
 }
 
-/// Returns whether the thread is inside [`in_background`].
-pub fn is_background() -> bool {
-    POLICY.get().is_background
+/// Returns the priority of the thread's disk I/O.
+pub fn priority() -> Priority {
+    POLICY.get().priority
 }
 
 /// Returns whether the thread is inside [`probe`].

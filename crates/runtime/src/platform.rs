@@ -22,8 +22,8 @@ pub(crate) use os::{
     read_cached, read_direct, root_only_bytes, since_boot, sync_data, sync_dir,
 };
 pub use os::{
-    allow_huge_pages, can_start_writeback, cgroup_memory_limit, fallbacks, is_in_memory,
-    max_open_files, physical_memory, resident_bytes, start_writeback,
+    allow_huge_pages, can_start_writeback, cgroup_cpu_quota, cgroup_memory_limit, fallbacks,
+    is_in_memory, max_open_files, physical_memory, resident_bytes, start_writeback,
 };
 use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},

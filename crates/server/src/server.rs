@@ -17,7 +17,7 @@ use runtime::{Backoff, real::RealClock};
 use scheduler_server::SchedulerNode;
 use storage::Storage;
 use store_server::{
-    SchedulerClient, StoreMemory, StoreNode,
+    SchedulerClient, StoreMemory, StoreNode, StoreResources,
     waiting::{self, Waiting},
 };
 use tls::Security;
@@ -223,10 +223,11 @@ impl Server {
         let mut tasks = vec![tasks];
         let mut stores = Vec::new();
         let store_count = if roles.store { config.node.stores } else { 0 };
+        let resources = StoreResources::default();
         for nth in 0..store_count {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
-            match start_store(&config, nth, &process, placement, retry_for).await {
+            match start_store(&config, nth, &process, &resources, placement, retry_for).await {
                 Ok((store, store_tasks)) => {
                     stores.push(store);
                     tasks.push(store_tasks);
@@ -405,6 +406,7 @@ async fn start_store(
     config: &Arc<Config>,
     nth: usize,
     process: &Process,
+    resources: &StoreResources,
     scheduler: SchedulerClient,
     retry_for: Duration,
 ) -> Result<(StoreNode, JoinSet<()>), StartError> {
@@ -415,8 +417,16 @@ async fn start_store(
 
     loop {
         let mut tasks = JoinSet::new();
-        let started =
-            StoreNode::start_on(&memory, config, nth, process, scheduler.clone(), &mut tasks).await;
+        let started = StoreNode::start_on(
+            &memory,
+            resources,
+            config,
+            nth,
+            process,
+            scheduler.clone(),
+            &mut tasks,
+        )
+        .await;
         let error = match started {
             Ok(store) => return Ok((store, tasks)),
             Err(error) => error,
@@ -478,7 +488,15 @@ mod tests {
         config.server.status_addr.clear();
 
         let started_at = Instant::now();
-        let started = start_store(&Arc::new(config), 0, &process, scheduler, START_RETRY).await;
+        let started = start_store(
+            &Arc::new(config),
+            0,
+            &process,
+            &StoreResources::default(),
+            scheduler,
+            START_RETRY,
+        )
+        .await;
         assert_eq!(started.unwrap_err().code(), Code::SchedulerUnreachable);
         assert!((START_RETRY..2 * START_RETRY).contains(&started_at.elapsed()));
     }

@@ -113,10 +113,11 @@ impl KvService {
         scheduler: SchedulerClient,
         unreported: Unreported,
         latency: RpcLatency,
-        reads: Reads,
+        mut reads: Reads,
         feedback: Feedback,
         level: ClusterLevel,
     ) -> KvService {
+        reads.views = Some(Arc::clone(storage.raft().views()));
         KvService {
             storage,
             scheduler,

@@ -20,7 +20,7 @@ mod workers;
 #[cfg(feature = "manual-driver")]
 pub use node::stepped::SteppedStore;
 pub use node::{
-    Replica, StoreMemory, StoreNode,
+    Replica, StoreMemory, StoreNode, StoreResources,
     offline::{read_store, reset_lost_logs},
 };
 pub use scheduler_client::{SchedulerClient, SchedulerError, waiting};

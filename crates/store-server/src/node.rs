@@ -16,6 +16,7 @@ pub(crate) mod offline;
 mod readiness;
 mod region_log;
 mod replicas;
+mod resources;
 mod services;
 mod settings;
 mod slow_reads;
@@ -70,6 +71,7 @@ use crate::{
 
 pub use data::StoreMemory;
 pub use replicas::Replica;
+pub use resources::StoreResources;
 
 /// Startup waits for the store to become the leader of its single-replica regions. These constants
 /// limit the duration of the wait and the number of regions to wait for.
@@ -103,18 +105,20 @@ impl StoreNode {
     /// The future is boxed, so that the calling crates do not compile the whole server again.
     pub fn start_on<'a>(
         memory: &'a StoreMemory,
+        resources: &'a StoreResources,
         config: &'a Arc<Config>,
         nth: usize,
         process: &'a Process,
         scheduler: SchedulerClient,
         tasks: &'a mut JoinSet<()>,
     ) -> BoxFuture<'a, Result<StoreNode, StartError>> {
-        Box::pin(StoreNode::join_cluster(memory, config, nth, process, scheduler, tasks))
+        Box::pin(StoreNode::join_cluster(memory, resources, config, nth, process, scheduler, tasks))
     }
 
     /// Opens the store's ports and data, registers the store, and then starts it.
     async fn join_cluster(
         memory: &StoreMemory,
+        resources: &StoreResources,
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
@@ -134,7 +138,9 @@ impl StoreNode {
         let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
-        let mut data = StoreData::open(config, nth, process, &scheduler, &cluster, memory).await?;
+        let opening =
+            StoreData::open(config, nth, process, &scheduler, &cluster, memory, resources);
+        let mut data = opening.await?;
         let cluster_id = data.ident.cluster_id;
         let store_id = data.ident.store_id;
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
@@ -183,7 +189,7 @@ impl StoreNode {
             dir: data.dir.as_ref().map(|dir| dir.path().to_owned()),
             disk: data.disk.clone(),
             health,
-            reads: settings::read_pool(config, process, admission.clone())?,
+            reads: settings::read_pool(config, process, resources, admission.clone())?,
             admission,
             unreported: Unreported::default(),
             wake_gc: Arc::default(),

@@ -219,6 +219,6 @@ impl Rpc for Receiver {
         if received.is_err() {
             counters.add(Counter::SnapshotsNotReceived, 1);
         }
-        received.map(|()| Response::new(SnapshotDone {}))
+        received.map(|()| Response::new(SnapshotDone { accepts_lz4: true }))
     }
 }

@@ -217,6 +217,8 @@ pub struct HealthReport {
     pub master_key: String,
     /// The fingerprints in the store's key files, newest first. Empty if a file is unreadable.
     pub listed_keys: Vec<String>,
+    /// The number of stores of this store's process that share its disk, or 0 if it is unknown.
+    pub stores_on_disk: u32,
 }
 
 impl HealthReport {

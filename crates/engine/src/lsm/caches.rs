@@ -97,7 +97,7 @@ impl Caches {
             legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
             damage: Damage::default(),
             keyring: options.keyring.clone(),
-            pacer: Arc::new(Pacer::new(clock)),
+            pacer: options.pacer.clone().unwrap_or_else(|| Arc::new(Pacer::new(clock))),
             nowait_reads: options.nowait_reads,
             total,
             loans: Mutex::new(Loans { row_bytes: 0, index_bytes: total.index_bytes }),

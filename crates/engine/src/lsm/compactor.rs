@@ -195,8 +195,11 @@ impl Compactor {
         let mut state = self.state();
         let now = self.now();
         let load = state.load(now);
+        let had_backlog = state.meter.has_backlog();
         event(&mut state.meter, now, load);
-        self.pacer.set_backlog(state.meter.has_backlog());
+        if state.meter.has_backlog() != had_backlog {
+            self.pacer.change_backlog(!had_backlog);
+        }
     }
 
     /// Returns true at most once per conversion interval.

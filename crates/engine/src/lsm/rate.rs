@@ -49,6 +49,10 @@ const SMOOTHING_SSTS: u64 = 2;
 /// How far that average may lag behind a rising debt. One flush raises the debt by less.
 const SMOOTHING_LAG_MAX: f64 = 0.4;
 
+/// While snapshots share the disk, the progress of compactions counts as this percentage. A long move
+/// raises the debt by the same factor, which must stay below the debt at which flushes wait.
+const MOVING_PERCENT: u64 = 160;
+
 /// The work that the compactions of one column family owe.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Debt {
@@ -102,6 +106,12 @@ fn ordinary_runs(runs_max: usize) -> usize {
 /// of a read if writers ignore the limit.
 pub(super) fn excess_runs(runs: &Runs, runs_max: usize) -> usize {
     runs.upper().len().saturating_sub(2 * ordinary_runs(runs_max))
+}
+
+/// Returns the progress that a compaction reports for `bytes`. A move borrows from compactions
+/// instead of slowing the writers, because the debt of a region leaves with it.
+pub(super) fn credited_bytes(bytes: u64, is_moving: bool) -> u64 {
+    if is_moving { bytes * MOVING_PERCENT / 100 } else { bytes }
 }
 
 /// Adds up the progress of a job until it fills a chunk.

@@ -465,7 +465,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
     fn send_snapshot(&mut self, message: Box<StoreMessage>, descriptor: &Descriptor) {
         match self.snapshots.send(descriptor) {
-            Ok(data) => {
+            Ok(mut data) => {
+                data.is_urgent = self.store.lacks_redundancy(message.region_id, message.to.id);
                 let flags = &mut self.state.cancel_flags;
                 flags.retain(|_, flag| flag.strong_count() > 0);
                 flags.insert((message.region_id, message.to.id), data.cancel_flag());

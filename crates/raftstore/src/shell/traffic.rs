@@ -48,6 +48,7 @@ pub(super) type LazyCounters = OnceLock<Arc<Counters>>;
 pub(super) struct Counters {
     bytes_read: AtomicU64,
     keys_read: AtomicU64,
+    disk_reads: AtomicU64,
     bytes_written: AtomicU64,
     keys_written: AtomicU64,
     queries: [AtomicU64; Query::COUNT],
@@ -117,6 +118,13 @@ impl Views {
         });
     }
 
+    /// Counts the waits for the disk of a request that reads a region.
+    pub fn count_disk_reads(&self, region_id: RegionId, reads: u32) {
+        self.count(region_id, |counters| {
+            counters.disk_reads.fetch_add(reads.into(), Ordering::SeqCst);
+        });
+    }
+
     /// Returns the store's traffic since it started. This includes the entries that followers have
     /// applied and the reads that they have served.
     pub fn store_traffic(&self) -> TrafficReport {
@@ -170,6 +178,7 @@ impl Counters {
         Traffic {
             bytes_read: take(&self.bytes_read),
             keys_read: take(&self.keys_read),
+            disk_reads: take(&self.disk_reads),
             bytes_written: take(&self.bytes_written),
             keys_written: take(&self.keys_written),
             queries: self.queries.each_ref().map(take),

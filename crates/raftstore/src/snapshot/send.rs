@@ -56,6 +56,7 @@ impl Snapshots {
             encoder,
             record: Bytes::new(),
             is_cancelled: Arc::default(),
+            is_urgent: false,
         })
     }
 
@@ -75,15 +76,19 @@ impl Snapshots {
     /// of the whole region.
     fn measure(&self, pinned: &Pinned) -> Result<u64> {
         let may_estimate = self.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS;
+        let range = &pinned.header.region.range;
+        let sizes = Cf::ALL.map(|cf| self.engine.approximate_size(cf.into(), range));
+        let estimate = sizes.into_iter().sum::<engine::Result<u64>>()?;
+        if may_estimate && estimate >= self.stage_bytes_min {
+            return Ok(estimate);
+        }
+
         let mut encoder = Encoder::new(pinned.clone());
         let mut bytes = 0;
-        while let Some(record) = encoder.next_record()? {
+        while !(may_estimate && bytes >= self.stage_bytes_min)
+            && let Some(record) = encoder.next_record()?
+        {
             bytes += record.len() as u64;
-            if may_estimate && bytes >= self.stage_bytes_min {
-                let range = &pinned.header.region.range;
-                let sizes = Cf::ALL.map(|cf| self.engine.approximate_size(cf.into(), range));
-                return Ok(sizes.into_iter().sum::<engine::Result<u64>>()?.max(bytes));
-            }
         }
         Ok(bytes)
     }
@@ -96,6 +101,8 @@ pub struct Sending {
     /// The unread rest of the current record.
     record: Bytes,
     is_cancelled: Arc<AtomicBool>,
+    /// Whether one more failure would stop the region, so that the transfer gets more of the disks.
+    pub is_urgent: bool,
 }
 
 impl Sending {

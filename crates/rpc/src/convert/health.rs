@@ -39,6 +39,7 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         stale_key_bytes: report.stale_key_bytes,
         master_key: report.master_key.clone(),
         listed_keys: report.listed_keys.clone(),
+        stores_on_disk: report.stores_on_disk,
     }
 }
 
@@ -69,6 +70,7 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.stale_key_bytes = health.stale_key_bytes;
     report.master_key.clone_from(&health.master_key);
     report.listed_keys.clone_from(&health.listed_keys);
+    report.stores_on_disk = health.stores_on_disk;
     report
 }
 
@@ -126,6 +128,7 @@ mod tests {
             stale_key_bytes: Some(0),
             master_key: "old".to_owned(),
             listed_keys: vec!["new".to_owned()],
+            stores_on_disk: 2,
         };
         assert_eq!(to_proto(&from_proto(&health)), health);
         assert_eq!(from_proto(&StoreHealth::default()), HealthReport::default());

@@ -330,9 +330,37 @@ pub fn cgroup_memory_limit() -> Option<u64> {
     cgroup_limit(|path| fs::read_to_string(path).ok())
 }
 
+/// Returns the smallest CPU quota of this process's cgroup and its ancestors, in microseconds per
+/// second.
+pub fn cgroup_cpu_quota() -> Option<u64> {
+    cpu_quota(|path| fs::read_to_string(path).ok())
+}
+
 fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let limits = cgroup_dirs(&read, "memory").into_iter().filter_map(|dir| {
+        let limit = read(&dir.join("memory.max"));
+        limit.or_else(|| read(&dir.join("memory.limit_in_bytes")))?.trim().parse().ok()
+    });
+    limits.min()
+}
+
+fn cpu_quota(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let quotas = cgroup_dirs(&read, "cpu").into_iter().filter_map(|dir| {
+        let read = |file| read(&dir.join(file));
+        let version_1 = || Some(read("cpu.cfs_quota_us")? + " " + &read("cpu.cfs_period_us")?);
+        let text = read("cpu.max").or_else(version_1)?;
+
+        // A cgroup without a quota has "max" or -1.
+        let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
+        numbers.next()??.saturating_mul(1_000_000).checked_div(numbers.next()??)
+    });
+    quotas.min()
+}
+
+/// Returns the directories of this process's cgroup for `controller`, and of its ancestors.
+fn cgroup_dirs(read: impl Fn(&Path) -> Option<String>, controller: &str) -> Vec<PathBuf> {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let mut smallest: Option<u64> = None;
+    let mut dirs = Vec::new();
     for line in groups.lines() {
         // The format is "0::/path" in cgroup v2 and "5:memory:/path" in cgroup v1.
         let mut fields = line.splitn(3, ':');
@@ -342,34 +370,50 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             continue;
         };
 
-        let (root, file) = if controllers.is_empty() {
-            ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|controller| controller == "memory") {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-        } else {
+        let mut root = PathBuf::from("/sys/fs/cgroup");
+        if controllers.split(',').any(|name| name == controller) {
+            root.push(controller);
+        } else if !controllers.is_empty() {
             continue;
-        };
+        }
 
-        let group = PathBuf::from(root).join(path.trim_start_matches('/'));
         // In a container, the path may point outside the mounted hierarchy. The mount root is then
         // the container's own cgroup.
-        for dir in group.ancestors().take_while(|dir| dir.starts_with(root)) {
-            let limit = read(&dir.join(file)).and_then(|text| text.trim().parse().ok());
-            smallest = [smallest, limit].into_iter().flatten().min();
-        }
+        let group = root.join(path.trim_start_matches('/'));
+        dirs.extend(group.ancestors().take_while(|dir| dir.starts_with(&root)).map(Path::to_owned));
     }
-    smallest
+    dirs
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn reader(files: &[(&str, &str)]) -> impl Fn(&Path) -> Option<String> {
+        |path| files.iter().find(|(name, _)| path == Path::new(name)).map(|it| it.1.to_owned())
+    }
+
     fn limit(files: &[(&str, &str)]) -> Option<u64> {
-        cgroup_limit(|path| {
-            let (_, text) = files.iter().find(|(name, _)| path == Path::new(name))?;
-            Some((*text).to_owned())
-        })
+        cgroup_limit(reader(files))
+    }
+
+    #[test]
+    fn finds_cpu_quota_in_both_cgroup_versions() {
+        let version_2 = [
+            ("/proc/self/cgroup", "0::/a\n"),
+            ("/sys/fs/cgroup/a/cpu.max", "max 100000\n"),
+            ("/sys/fs/cgroup/cpu.max", "50000 100000\n"),
+        ];
+        assert_eq!(cpu_quota(reader(&version_2)), Some(500_000));
+
+        for (quota, expected) in [("-1\n", None), ("200000\n", Some(2_000_000))] {
+            let version_1 = [
+                ("/proc/self/cgroup", "7:cpu,cpuacct:/a\n"),
+                ("/sys/fs/cgroup/cpu/a/cpu.cfs_quota_us", quota),
+                ("/sys/fs/cgroup/cpu/a/cpu.cfs_period_us", "100000\n"),
+            ];
+            assert_eq!(cpu_quota(reader(&version_1)), expected);
+        }
     }
 
     #[test]

@@ -150,6 +150,11 @@ pub fn physical_memory() -> Option<u64> {
     sysctl(c"hw.memsize").map(u64::from_ne_bytes)
 }
 
+/// Returns `None`, because macOS has no CPU quotas.
+pub fn cgroup_cpu_quota() -> Option<u64> {
+    None
+}
+
 /// Returns `None`, because macOS has no cgroups.
 pub fn cgroup_memory_limit() -> Option<u64> {
     None

@@ -396,6 +396,11 @@ impl Storage {
         self.inner.replicated.log().statistics().disk_bytes
     }
 
+    /// Returns the size of the engine's files.
+    pub fn engine_disk_bytes(&self) -> u64 {
+        self.inner.replicated.engine().statistics().disk_bytes
+    }
+
     /// Returns the write path statistics.
     pub fn statistics(&self) -> Statistics {
         self.inner.replicated.statistics()

@@ -70,6 +70,8 @@ pub(crate) struct Reads {
     work_max: Duration,
     memory: MemoryQuota,
     cache_validator: Arc<CacheValidator>,
+    /// The counters of the regions, which tell the scheduler whose reads need the disk.
+    pub(super) views: Option<Arc<raftstore::shell::Views>>,
 }
 
 /// The time and memory budget of one read attempt.
@@ -185,7 +187,7 @@ impl Reads {
         memory: MemoryQuota,
     ) -> Reads {
         let cache_validator = Arc::new(CacheValidator::new(runtime::Rng::from_entropy().u64()));
-        Reads { pool, admission, clock, work_max, memory, cache_validator }
+        Reads { pool, admission, clock, work_max, memory, cache_validator, views: None }
     }
 
     /// Returns the store's admission control.
@@ -341,6 +343,8 @@ impl Reads {
         let clock = Arc::clone(&self.clock);
         let work_max = self.work_max;
         let reservation = reservation.clone();
+        let work = self.current_work();
+        let views = self.views.clone().filter(|_| work.kind != Kind::Background);
         let attempt = move |permit: &Arc<Permit>| {
             let timer = ReadTimer::start(clock, permit, timeout, work_max);
             let watchdog = timer.clone();
@@ -360,6 +364,10 @@ impl Reads {
                 may_continue: &may_continue,
                 reservation: &reservation,
             });
+            if let Some(views) = views.filter(|_| permit.disk_waits() > 0) {
+                views.count_disk_reads(types::RegionId(work.region), permit.disk_waits());
+            }
+
             if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
                 PoolOutcome::Done(result)
             } else if let Err(error) = timer.check() {
@@ -371,7 +379,7 @@ impl Reads {
             }
         };
 
-        let outcome = self.submit(length, self.current_work(), attempt).await;
+        let outcome = self.submit(length, work, attempt).await;
         drop(client_alive);
         outcome
     }

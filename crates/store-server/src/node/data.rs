@@ -23,6 +23,7 @@ use types::{
     Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
 };
 
+use super::resources::{StoreResources, stores_on_disk};
 use super::{
     disk::{self, Disk},
     fsync::{SyncPolicy, SyncedFs},
@@ -90,12 +91,20 @@ impl StoreData {
         scheduler: &SchedulerClient,
         cluster: &ClusterState,
         memory: &StoreMemory,
+        resources: &StoreResources,
     ) -> Result<StoreData, StartError> {
         let path = config::store_dir(&config.node.data_dir, nth);
         let disk = Arc::new(Disk::new(process.fs.clone(), path.clone()));
         let (close_signal, closed) = mpsc::channel();
+        let is_in_memory = config.is_in_memory();
+        let sharers = u64::from(stores_on_disk(config, &path));
+        let options = engine::Options {
+            close_signal: Some(close_signal),
+            pacer: Some(resources.pacer(&path, &process.clock)),
+            ..engine_options(config, if is_in_memory { 0 } else { disk::space(&path).0 / sharers })
+        };
         let opened =
-            open_engine(config, process, scheduler, cluster, memory, &disk, close_signal).await?;
+            open_engine(config, process, scheduler, cluster, memory, &disk, options).await?;
         let (engine, ident, persistent) = opened;
         let (dir, keys) = persistent.unzip();
         let keys = keys.filter(|keys| keys.keyring().is_enabled()).map(Arc::new);
@@ -108,7 +117,8 @@ impl StoreData {
             Arc::new(memory.fs.clone())
         };
         let cache_bytes = bytes(config.memory.raft_log());
-        let capacity = if is_persistent { disk::space(&path).0 } else { config.memory.limit.0 };
+        let capacity =
+            if is_persistent { disk::space(&path).0 / sharers } else { config.memory.limit.0 };
         let log_bytes_max =
             store_control::log_bytes_max(config.raftstore.raft_log_purge_threshold.0, capacity);
 
@@ -265,7 +275,7 @@ async fn open_engine(
     cluster: &ClusterState,
     memory: &StoreMemory,
     disk: &Arc<Disk>,
-    close_signal: mpsc::Sender<()>,
+    options: engine::Options,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<(DataDir, DirKeys)>), StartError> {
     let path = disk.dir.clone();
     let kind = match config.storage.engine {
@@ -273,14 +283,9 @@ async fn open_engine(
         EngineKind::Lsm => Kind::Lsm,
         EngineKind::RocksDb => Kind::RocksDb,
     };
-    let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
     let has_level = cluster.level > FeatureLevel::FIRST || scheduler.is_bootstrapped().await?;
     let format = engine_upgrade::initial_format(has_level.then_some(cluster.level));
-    let options = engine::Options {
-        format,
-        close_signal: Some(close_signal),
-        ..engine_options(config, capacity)
-    };
+    let options = engine::Options { format, ..options };
 
     if kind == Kind::Memory {
         let empty = engine::open(kind, &path, &options)?;

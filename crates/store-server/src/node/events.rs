@@ -229,6 +229,9 @@ fn reporting(
         engine: Arc::clone(engine),
         storage: storage.clone(),
         dir: dir.clone(),
+        stores_on_disk: dir
+            .as_ref()
+            .map_or(1, |dir| super::resources::stores_on_disk(context.config, dir)),
         health: context.health.clone(),
         start_timestamp_s: meta.start_timestamp_s,
         is_stopping: Arc::clone(is_stopping),
@@ -273,6 +276,7 @@ struct StoreReporter {
     engine: Arc<dyn Engine>,
     storage: Storage,
     dir: Option<PathBuf>,
+    stores_on_disk: u32,
     health: Health,
     start_timestamp_s: u64,
     /// Set when the store is shutting down.
@@ -292,6 +296,8 @@ impl StoreReporter {
         let traffic = total.since(&std::mem::replace(&mut *reported, total));
         drop(reported);
 
+        let mut health = self.health.report();
+        health.stores_on_disk = self.stores_on_disk;
         StoreReport {
             traffic,
             store_id: self.storage.ident().store_id,
@@ -302,7 +308,7 @@ impl StoreReporter {
             start_timestamp_s: self.start_timestamp_s,
             is_busy: self.is_stopping.load(Ordering::Relaxed),
             receiving_snapshots: self.storage.raft().health().receiving_snapshots as u32,
-            health: self.health.report(),
+            health,
             ..StoreReport::default()
         }
     }

@@ -150,7 +150,8 @@ impl HealthWatcher {
         let mut ticks = timer::ticks(INTERVAL);
         let mut log = HealthLog::new(self.storage.ident().store_id);
         let mut fsyncs = Histogram::default();
-        let mut was_recovering = false;
+        let mut read_bytes = 0;
+        let mut was_busy = false;
         let mut problems = self.health.report().problems;
 
         loop {
@@ -162,10 +163,13 @@ impl HealthWatcher {
                 self.health.admission.activate();
             }
 
-            // Optional work would take the CPU time that ends an overload.
+            // Optional work would take the CPU time that ends an overload, or the clients' disk reads.
             let is_recovering = self.health.admission.is_recovering();
-            if std::mem::replace(&mut was_recovering, is_recovering) != is_recovering {
-                self.storage.raft().throttle_scans(is_recovering);
+            let total = self.engine.pacer().map_or(0, |pacer| pacer.statistics()[0].read_bytes);
+            let is_reading = std::mem::replace(&mut read_bytes, total) < total;
+            let is_busy = is_recovering || is_reading;
+            if std::mem::replace(&mut was_busy, is_busy) != is_busy {
+                self.storage.raft().throttle_scans(is_busy);
             }
             if is_recovering && sample.disk_space == DiskSpace::Sufficient {
                 self.engine.postpone_compactions();

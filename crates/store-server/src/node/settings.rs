@@ -5,27 +5,25 @@ use std::sync::Arc;
 use config::{Config, Machine, StartError, bytes};
 use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
 use rpc::process::Process;
-use runtime::Pool;
 use storage::{LockDurability, LockPolicy, Storage};
 use transport::StoreTransport;
 use types::{Code, FeatureLevel, StoreId};
 
-use super::Context;
+use super::{Context, StoreResources};
 use crate::{
     kv::{admission::Admission, latency::RpcLatency, reads::Reads},
     scheduler_client::settings::SettingsSync,
 };
 
-/// Starts the read pool, which runs long reads.
+/// Connects the store to the read pool, which runs long reads.
 pub(super) fn read_pool(
     config: &Config,
     process: &Process,
+    resources: &StoreResources,
     admission: Admission,
 ) -> Result<Reads, StartError> {
     let clock = process.clock.clone();
-    let threads = config.readpool.threads(Machine::processors());
-    let disk_threads = config.memory.disk_threads();
-    let pool = Pool::start("read-pool", threads, disk_threads, clock.clone()).map_err(|error| {
+    let pool = resources.read_pool(config, &clock).map_err(|error| {
         StartError::new(Code::DiskIo, format!("cannot start read pool threads: {error}"))
     })?;
     let memory = process.response_quota.clone();

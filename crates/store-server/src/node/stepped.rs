@@ -80,7 +80,12 @@ impl SteppedStore {
         let (storage, step) = Storage::stepped(engine, clock.clone(), replication, options)?;
         transport.start(Arc::new(storage.raft().clone()), snapshots);
 
-        let reads = settings::read_pool(config, process, settings::admission(config, process))?;
+        let reads = settings::read_pool(
+            config,
+            process,
+            &Default::default(),
+            settings::admission(config, process),
+        )?;
         let latency = RpcLatency::new(clock.clone(), store_id);
         let feedback = Feedback::new(0);
         let kv =

@@ -478,6 +478,7 @@ fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbe
         approximate_keys: *approximate_keys,
         bytes_read: traffic.totals.bytes_read,
         keys_read: traffic.totals.keys_read,
+        disk_reads: traffic.totals.disk_reads,
         bytes_written: traffic.totals.bytes_written,
         keys_written: traffic.totals.keys_written,
         query_stats: Some(queries_to_proto(&traffic.totals)),

@@ -152,6 +152,7 @@ impl StoreMonitor for MonitorService {
             security: Some(node_security(&self.security, request.get_ref())),
             has_txn_data,
             usage: Some(usage),
+            data_bytes: Some(storage.engine_disk_bytes()),
         }))
     }
 

@@ -2,7 +2,8 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use proto::internal::{SnapshotPart, snapshot_part::Part};
+use bytes::Bytes;
+use proto::internal::{SnapshotData, SnapshotPart, snapshot_part::Part};
 use raft::MessageBody;
 use raftstore::{
     StoreMessage,
@@ -16,7 +17,7 @@ use tokio::{
 use tonic::{Status, Streaming};
 use types::limits;
 
-use super::{PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
+use super::{CpuShare, PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
 use crate::{
     Running, Shared,
     counters::Counter,
@@ -64,7 +65,7 @@ pub(crate) async fn receive(
     let received = if begin.is_offer {
         transfer.clone().check_offer(permits).await
     } else {
-        transfer.clone().run(permits, parts).await
+        transfer.clone().run(permits, begin.is_urgent, parts).await
     };
 
     let Transfer { message, descriptor, .. } = &transfer;
@@ -95,15 +96,16 @@ impl Transfer {
     async fn run(
         self,
         permits: &Arc<Semaphore>,
+        is_urgent: bool,
         stream: Streaming<SnapshotPart>,
     ) -> Result<(), Status> {
         // The thread holds the permit, so that threads cannot pile up on a hung disk. It also
         // delivers the message, so that cancelling this future cannot orphan a stored snapshot.
         let permit = self.admit(permits).await?;
         let (sender, parts) = mpsc::channel(PARTS_QUEUED_MAX);
-        let mut writer = pin!(spawn_worker("snapshot-recv", move || {
+        let mut writer = pin!(spawn_worker("snapshot-recv", is_urgent, move |cpu| {
             let _permit = permit;
-            self.write_parts(parts)?;
+            self.write_parts(parts, cpu)?;
             self.deliver()
         }));
 
@@ -145,7 +147,11 @@ impl Transfer {
     }
 
     /// Verifies and writes the remaining parts, and makes the snapshot durable.
-    fn write_parts(&self, mut parts: mpsc::Receiver<Result<Part, Status>>) -> Result<(), Status> {
+    fn write_parts(
+        &self,
+        mut parts: mpsc::Receiver<Result<Part, Status>>,
+        mut cpu: CpuShare,
+    ) -> Result<(), Status> {
         let shared = &self.shared;
         let mut receiving = self.start()?;
         let mut offset = 0;
@@ -160,11 +166,12 @@ impl Transfer {
                 None => return Err(Status::data_loss("snapshot stream ended without an End part")),
             };
 
-            wire::check(&part.data, part.crc32c).map_err(|error| reject(shared, &error))?;
-            offset += part.data.len() as u64;
-            crc32c = crc32c::crc32c_append(crc32c, &part.data);
             shared.counters.add(Counter::SnapshotBytesReceived, part.data.len() as u64);
-            receiving.write(&part.data).map_err(|error| self.status(error))?;
+            let data = unpack(part).map_err(|error| reject(shared, &error))?;
+            offset += data.len() as u64;
+            crc32c = crc32c::crc32c_append(crc32c, &data);
+            receiving.write(&data).map_err(|error| self.status(error))?;
+            cpu.wait();
         };
 
         if end.crc32c != crc32c {
@@ -210,6 +217,21 @@ impl Transfer {
     }
 }
 
+/// Decompresses and verifies a part.
+fn unpack(part: SnapshotData) -> Result<Bytes, WireError> {
+    let data = match part.plain_bytes as usize {
+        0 => part.data,
+        len if len > limits::SNAPSHOT_PART_BYTES => {
+            return Err(WireError::Invalid("snapshot: size of a compressed part"));
+        }
+        len => lz4_flex::block::decompress(&part.data, len)
+            .map_err(|_| WireError::Invalid("snapshot: compressed part"))?
+            .into(),
+    };
+    wire::check(&data, part.crc32c)?;
+    Ok(data)
+}
+
 /// Passes the parts of a stream to the transfer's thread, up to the first that is not data.
 async fn forward(mut stream: Streaming<SnapshotPart>, parts: mpsc::Sender<Result<Part, Status>>) {
     while let Some(part) = next_part(&mut stream).await.transpose() {
@@ -252,5 +274,28 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
         Ok(descriptor)
     } else {
         Err(WireError::Invalid("snapshot: descriptor does not match the Raft message"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::send::compress, *};
+
+    #[test]
+    fn compressed_part_is_restored_or_rejected() {
+        let data = Bytes::from("key=value;".repeat(1000));
+        let crc32c = crc32c::crc32c(&data);
+        let part = compress(SnapshotData { data: data.clone(), crc32c, ..Default::default() });
+        assert!(part.data.len() < 100);
+        assert_eq!(unpack(part.clone()).unwrap(), data);
+
+        for corrupt in [
+            SnapshotData { plain_bytes: u32::MAX, ..part.clone() },
+            SnapshotData { plain_bytes: 10, ..part.clone() },
+            SnapshotData { data: part.data.slice(1..), ..part.clone() },
+            SnapshotData { crc32c: 0, ..part },
+        ] {
+            assert!(unpack(corrupt).is_err());
+        }
     }
 }

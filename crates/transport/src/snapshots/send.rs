@@ -1,5 +1,5 @@
 //! Sends snapshots. The raftstore limits the number of concurrent transfers, and this module limits
-//! their total throughput. A transfer continues for as long as it makes progress.
+//! their total bytes on the wire. A transfer continues for as long as it makes progress.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use tokio::{
 use tonic::Status;
 use types::{FeatureLevel, PeerId, RegionId, limits, sync::Mutex};
 
-use super::{PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
+use super::{CpuShare, PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
 use crate::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
 
 /// How long the receiver may take to make a snapshot durable. This takes several fsyncs, during
@@ -156,20 +156,22 @@ async fn transfer(
         format!("{}: {}", status.code(), status.message())
     };
 
-    let begin = begin(shared, message);
+    let begin = SnapshotBegin { is_urgent: data.is_urgent, ..begin(shared, message) };
+    let mut may_compress = false;
     let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes() as u64;
     if is_large && shared.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS {
         let part = Some(Part::Begin(SnapshotBegin { is_offer: true, ..begin.clone() }));
         let response = client.snapshot(stream::iter([SnapshotPart { part }]));
         let response = timeout(limits::SNAPSHOT_STALL_MAX, response).await;
-        response.map_err(|_| "receiver did not respond to the offer")?.map_err(on_error)?;
+        let response = response.map_err(|_| "receiver did not respond to the offer")?;
+        may_compress = response.map_err(on_error)?.get_ref().accepts_lz4;
     }
 
     let (connection, mut parts) = mpsc::channel(1);
     let mut response = pin!(client.snapshot(stream::poll_fn(move |cx| parts.poll_recv(cx))));
     tokio::select! {
         response = &mut response => return response.map(drop).map_err(on_error),
-        streamed = stream_parts(shared, begin, data, connection) => streamed?,
+        streamed = stream_parts(shared, begin, data, may_compress, connection) => streamed?,
     }
 
     let response = timeout(FINISH_TIMEOUT, response).await;
@@ -179,7 +181,7 @@ async fn transfer(
 fn begin(shared: &Shared, message: &StoreMessage) -> SnapshotBegin {
     let hello = Some(shared.hello(message.to.store_id));
     let message = Bytes::from(wire::to_wire(message.clone()).encode_to_vec());
-    SnapshotBegin { hello, crc32c: crc32c::crc32c(&message), message, is_offer: false }
+    SnapshotBegin { hello, crc32c: crc32c::crc32c(&message), message, ..SnapshotBegin::default() }
 }
 
 /// Reads a snapshot on a separate thread, and passes its parts to the connection.
@@ -187,12 +189,15 @@ async fn stream_parts(
     shared: &Shared,
     begin: SnapshotBegin,
     data: Sending,
+    may_compress: bool,
     connection: mpsc::Sender<SnapshotPart>,
 ) -> Result<(), String> {
     let throttle = &shared.snapshot_throttle;
     let rate = throttle.bytes_per_second.subscribe();
     let (sender, parts) = mpsc::channel(PARTS_QUEUED_MAX);
-    let reader = spawn_worker("snapshot-send", move || read_parts(begin, data, &rate, &sender));
+    let reader = spawn_worker("snapshot-send", begin.is_urgent, move |cpu| {
+        read_parts(begin, data, may_compress, cpu, &rate, &sender)
+    });
 
     let count = |bytes| shared.counters.add(Counter::SnapshotBytesSent, bytes);
     forward(parts, &connection, throttle, count).await?;
@@ -205,6 +210,8 @@ async fn stream_parts(
 fn read_parts(
     begin: SnapshotBegin,
     mut snapshot: Sending,
+    may_compress: bool,
+    mut cpu: CpuShare,
     rate: &watch::Receiver<u64>,
     parts: &mpsc::Sender<Part>,
 ) -> raftstore::Result<()> {
@@ -222,9 +229,21 @@ fn read_parts(
         let offset = end.bytes;
         end.bytes += data.len() as u64;
         end.crc32c = crc32c::crc32c_append(end.crc32c, &data);
-        part = Part::Data(SnapshotData { offset, crc32c: crc32c::crc32c(&data), data });
+        let plain = SnapshotData { offset, crc32c: crc32c::crc32c(&data), data, plain_bytes: 0 };
+        part = Part::Data(if may_compress { compress(plain) } else { plain });
+        cpu.wait();
     }
     Ok(())
+}
+
+/// Compresses a part, unless that saves less than a sixteenth.
+pub(super) fn compress(plain: SnapshotData) -> SnapshotData {
+    let len = plain.data.len();
+    let compressed = lz4_flex::block::compress(&plain.data);
+    if compressed.len() >= len - len / 16 {
+        return plain;
+    }
+    SnapshotData { data: compressed.into(), plain_bytes: len as u32, ..plain }
 }
 
 /// Forwards parts under the rate limit until either side closes, and counts their bytes.

@@ -28,14 +28,20 @@ async fn pair() -> (Node, Node) {
 fn begin(node: &Node, snap: &TestSnapshot) -> SnapshotPart {
     let message = Bytes::from(wire::to_wire(snap.message.clone()).encode_to_vec());
     let crc32c = crc32c::crc32c(&message);
-    let begin = SnapshotBegin { hello: Some(node.hello()), message, crc32c, is_offer: false };
+    let begin = SnapshotBegin {
+        hello: Some(node.hello()),
+        message,
+        crc32c,
+        is_offer: false,
+        is_urgent: false,
+    };
     SnapshotPart { part: Some(Part::Begin(begin)) }
 }
 
 fn data(offset: u64, data: &[u8]) -> SnapshotPart {
     let crc32c = crc32c::crc32c(data);
     let data = Bytes::copy_from_slice(data);
-    SnapshotPart { part: Some(Part::Data(SnapshotData { offset, data, crc32c })) }
+    SnapshotPart { part: Some(Part::Data(SnapshotData { plain_bytes: 0, offset, data, crc32c })) }
 }
 
 fn end(bytes: &[u8]) -> SnapshotPart {
@@ -66,9 +72,11 @@ async fn snapshot_file_arrives_intact_before_its_message() {
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, true)]);
     assert_eq!(sender.count(Counter::SnapshotsSent), 1);
-    assert_eq!(sender.count(Counter::SnapshotBytesSent), bytes.len() as u64);
+
+    let on_wire = sender.count(Counter::SnapshotBytesSent);
+    assert!((1..bytes.len() as u64 / 10).contains(&on_wire), "the parts should be compressed");
     receiver.wait_until(|receiver| receiver.count(Counter::SnapshotsReceived) == 1).await;
-    assert_eq!(receiver.count(Counter::SnapshotBytesReceived), bytes.len() as u64);
+    assert_eq!(receiver.count(Counter::SnapshotBytesReceived), on_wire);
     assert_eq!(receiver.files().len(), 1);
 }
 

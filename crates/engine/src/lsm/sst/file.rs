@@ -237,7 +237,7 @@ impl PacedFile {
         let mut rest = &buffer[..];
         while rest.len() as u64 >= SLOT_BYTES {
             let wanted = CHUNK_BYTES_MAX.min(rest.len() as u64) / SLOT_BYTES;
-            let slots = self.pacer.acquire(self.class, wanted);
+            let slots = self.pacer.acquire(self.class.effective(), wanted);
             let chunk;
             (chunk, rest) = rest.split_at((slots.count * SLOT_BYTES) as usize);
             self.file.write_all_at(chunk, self.len)?;

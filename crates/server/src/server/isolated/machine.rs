@@ -7,7 +7,7 @@ use config::{ApiModeSource, Config, StartError, StopCause, as_configured};
 use rpc::{admission::memory_quota::MemoryQuota, net::acceptor::Access, process::Process};
 use runtime::{Clock, sim::SimFs};
 use scheduler_server::SchedulerNode;
-use store_server::{SchedulerClient, StoreMemory, StoreNode};
+use store_server::{SchedulerClient, StoreMemory, StoreNode, StoreResources};
 use tls::Firewall;
 use tokio::{net::TcpSocket, sync::watch, task::JoinSet, time::Instant};
 use types::{Code, sync::Mutex};
@@ -163,8 +163,10 @@ impl Machine {
                     }
                     SchedulerLink::Direct(scheduler) => scheduler.clone(),
                 };
-                let store =
-                    StoreNode::start_on(memory, &config, self.nth, &process, scheduler, &mut tasks);
+                let resources = StoreResources::default();
+                let store = StoreNode::start_on(
+                    memory, &resources, &config, self.nth, &process, scheduler, &mut tasks,
+                );
                 let started = store.await;
                 if started.is_err() {
                     // Release the ports, because the next attempt binds them again.
