@@ -189,10 +189,16 @@ impl<T> Controller<T> {
     ) -> Result<(), (T, Rejection)> {
         self.report.on_demand(now.monotonic, &work.client, work.cost);
 
-        let LaneControl { state, window, queue, .. } = &mut self.lanes[lane as usize];
+        let LaneControl { state, window, credit, queue, .. } = &mut self.lanes[lane as usize];
         assert_ne!(*state, State::Idle, "an idle lane gets no ticks, so no request may wait there");
-        let order = work.order(now, state.is_shedding());
         let reject_at = work.reject_at(lane, state.is_shedding(), window.turnover());
+
+        // Favourites make other writes late, which keeps the lane shedding. So the order by age
+        // returns once the write limit lets the whole queue start in time.
+        let rate = credit.rate().filter(|_| window.has_room(true));
+        let wait = rate.map(|rate| Duration::from_millis(queue.bytes() * 1000 / rate));
+        let is_in_time = wait.is_some_and(|wait| now.monotonic + wait < reject_at);
+        let order = work.order(now, state.is_shedding() && !is_in_time);
         let Err(waiter) = queue.push(work, order, reject_at, waiter) else { return Ok(()) };
 
         // The request has not waited, so resending it at once would be a busy loop.

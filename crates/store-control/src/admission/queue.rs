@@ -27,6 +27,7 @@ pub(super) struct Queue<T> {
     secondaries: BTreeMap<OperationId, u64>,
     capacity: u64,
     used_slots: u64,
+    bytes: u64,
     slots_by_connection: BTreeMap<SocketAddr, u64>,
 }
 
@@ -50,12 +51,18 @@ impl<T> Queue<T> {
             secondaries: BTreeMap::new(),
             capacity,
             used_slots: 0,
+            bytes: 0,
             slots_by_connection: BTreeMap::new(),
         }
     }
 
     pub(super) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    /// Returns the size of the waiting writes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -86,6 +93,7 @@ impl<T> Queue<T> {
             return Err(waiter);
         }
         self.used_slots += work.slots();
+        self.bytes += work.bytes;
         self.slots_by_connection.insert(work.client.addr, held + work.slots());
 
         self.last_id += 1;
@@ -157,6 +165,7 @@ impl<T> Queue<T> {
         self.secondaries.remove(&work.operation_id());
 
         self.used_slots -= work.slots();
+        self.bytes -= work.bytes;
         let held = self.slots_by_connection.get_mut(&work.client.addr);
         *held.expect("a queued request should hold slots") -= work.slots();
         (work, waiter)

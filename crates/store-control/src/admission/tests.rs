@@ -194,6 +194,36 @@ fn heavy_writers_share_the_write_limit_and_others_do_not_wait_for_them() {
 }
 
 #[test]
+fn shedding_ends_once_the_write_limit_serves_all_clients_in_time() {
+    const CLIENTS: u64 = 128;
+    let mut controller = Controller::<()>::new(LIMITS);
+    let mut ready = CLIENTS;
+    let mut requests = 0;
+    let mut last_rejection = 0;
+
+    for now in (50..30_000).step_by(50) {
+        let limit = if now < 5000 { 10_000 } else { 400_000 };
+        controller.tick(ms(now), Load { write_limit: Some(limit), ..Load::default() });
+        for _ in 0..std::mem::take(&mut ready) {
+            requests += 1;
+            let start_ts = TimeStamp((now << 18) + requests);
+            let new = Work { caller: Caller::Tikv, start_ts, ..work(Kind::New, now) };
+            let write = Work { bytes: 4000, cost: 2, ..new };
+            controller.enqueue(at(now), Lane::Write, write, ()).unwrap();
+        }
+
+        while let Some(((), grant)) = controller.next(at(now), Lane::Write) {
+            match grant {
+                Ok(grant) => controller.release(grant, None),
+                Err(_) => last_rejection = now,
+            }
+            ready += 1;
+        }
+    }
+    assert!((1..10_000).contains(&last_rejection), "a write is rejected at {last_rejection} ms");
+}
+
+#[test]
 fn write_that_exceeds_all_savings_still_starts() {
     let [(rate, _)] = run_limited(&[(Kind::New, 2_000_000)])[..] else { unreachable!() };
     assert_eq!(rate, 1_000_000);
