@@ -139,15 +139,16 @@ impl Health<'_> {
         self.store(id).is_some_and(|known| self.now < known.eviction.probation_end)
     }
 
-    /// Returns whether a majority of the serving stores is well and could take over leaders.
-    fn can_evict_another(&self) -> bool {
+    /// Returns whether a majority of the stores is well, and could take over the leaders of `sick`.
+    fn can_evict(&self, sick: StoreId) -> bool {
         let slow_latency = self.slow_latency();
         let can_take_over = |id: &StoreId| {
             // A distant site must not prevent the eviction of a sick store for good.
             self.is_well(*id, slow_latency)
                 && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
         };
-        2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
+        let stores = self.yardsticks(sick);
+        2 * stores.iter().copied().filter(can_take_over).count() > stores.len()
             || mutant!("busy_store_is_evicted")
     }
 }
@@ -208,7 +209,7 @@ impl Stores {
                 progress.last_eviction = Some((now, probation));
                 record = Some(self.put_automatic_eviction(id, None));
             }
-        } else if is_enabled && !is_well && is_unfit && health.can_evict_another() {
+        } else if is_enabled && !is_well && is_unfit && health.can_evict(id) {
             let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
             let first = health.config.eviction_probation;
             let probation = relapse.map_or(first, |(_, last)| PROBATION_MAX.min(4 * last));

@@ -185,9 +185,20 @@ impl<'a> Health<'a> {
         self.slow_latency_among(self.serving_stores())
     }
 
-    /// Returns the latency from which the disk of store `id` is slow. A loaded store is not compared
-    /// with nearly idle ones, whose disks would slow down under its load too.
+    /// Returns the latency from which the disk of store `id` is slow.
     pub(crate) fn slow_latency_of(&self, id: StoreId) -> Duration {
+        self.slow_latency_among(self.comparable_stores(id).into_iter())
+    }
+
+    /// Returns the stores of which a majority must be well before store `id` is evicted.
+    pub(crate) fn yardsticks(&self, id: StoreId) -> Vec<StoreId> {
+        let is_busy = self.report(id).is_some_and(|it| has_backlog(it) && !it.is_disk_hung());
+        if is_busy { self.comparable_stores(id) } else { self.serving_stores().collect() }
+    }
+
+    /// Returns the serving stores that are a fair comparison for store `id`. A loaded store is not
+    /// compared with nearly idle ones, which would slow down under its load too.
+    fn comparable_stores(&self, id: StoreId) -> Vec<StoreId> {
         let load = |id| {
             let stats = self.store(id).and_then(|known| known.stats.as_ref());
             stats.map_or(0.0, |it| it.bytes_written as f64 / it.interval.as_secs_f64().max(1.0))
@@ -196,7 +207,7 @@ impl<'a> Health<'a> {
         let is_comparable = |other: &StoreId| {
             own < LOADED_BYTES_MIN || load(*other) * f64::from(SLOW_FACTOR) >= own
         };
-        self.slow_latency_among(self.serving_stores().filter(is_comparable))
+        self.serving_stores().filter(is_comparable).collect()
     }
 
     fn slow_latency_among(&self, stores: impl Iterator<Item = StoreId>) -> Duration {

@@ -224,6 +224,7 @@ impl World {
         let others: Vec<_> = (0..self.harness.stores.len()).filter(|&it| it != machine).collect();
         let is_tolerated = fault.service() == Service::Full;
         let SpaceLimits { low_bytes: low, full_bytes: full } = SPACE_LIMITS;
+        self.harness.has_throttled_disk = fault.kind == Sickness::ThrottledDisk;
 
         let disk = self.disk_mut(machine);
         match fault.kind {
@@ -273,6 +274,7 @@ impl World {
     /// Ends the lasting faults, and boots the machines that are down.
     pub(super) fn cure(&mut self) {
         self.network.heal();
+        self.harness.has_throttled_disk = false;
         for machine in 0..self.len() {
             let disk = self.disk_mut(machine);
             disk.condition = Condition::default();

@@ -59,6 +59,8 @@ pub struct Files {
     pub delay: Time,
     /// The bytes per second of a throttled disk.
     pub bandwidth: Option<u64>,
+    /// The decaying sum of the written bytes.
+    recent_bytes: u64,
     /// The machine's key file. It is stored elsewhere, so it survives the loss of the disk.
     pub key_file: KeyFile,
 }
@@ -78,6 +80,7 @@ impl Files {
             is_faulty,
             delay: 0,
             bandwidth: None,
+            recent_bytes: 0,
             key_file: KeyFile::default(),
         }
     }
@@ -125,9 +128,17 @@ impl Files {
 
     /// Makes later operations on a throttled disk wait for a write of `bytes`.
     pub fn throttle(&mut self, now: Time, bytes: u64) {
+        self.recent_bytes += bytes;
         if let Some(bandwidth) = self.bandwidth {
             self.stalled_until = self.free_at(now) + bytes * SECOND / bandwidth;
         }
+    }
+
+    /// Returns the bytes written between two calls, averaged over about eight calls.
+    pub fn take_load(&mut self) -> u64 {
+        let load = self.recent_bytes.div_ceil(8);
+        self.recent_bytes -= load;
+        load
     }
 
     /// Returns the time at which the disk can start an operation. This is `now` unless the disk is
