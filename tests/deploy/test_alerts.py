@@ -49,6 +49,7 @@ ALERTS = {
         "tikv_store_size_bytes type=available 1 9; tikv_store_size_bytes type=capacity 20 20",
     ),
     "DiskSlow": (11, f"{APPEND}0.01 0 0+9; {APPEND}1 0+9 0+9; {APPEND}+Inf 0+9 0+9"),
+    "CompactionsFallBehind": (15, "tinykv_engine_compaction_debt 4 1"),
     "WritesStall": (6, f"{APPLY}0.01 0 0+9; {APPLY}5 0+9 0+9; {APPLY}+Inf 0+9 0+9"),
     "SchedulerHasNoLeader": (2, "tinykv_scheduler_is_leader 0 1"),
     "GcStuck": (15, "tinykv_gc_problem keyspace=shop problem=blocked 1 0"),
