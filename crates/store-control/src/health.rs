@@ -230,6 +230,7 @@ impl HealthMonitor {
         report.log_bytes = raftstore.log_bytes;
         report.apply_backlog_bytes = raftstore.apply_backlog_bytes;
         report.is_backlogged = raftstore.is_backlogged;
+        report.is_saturated = raftstore.is_saturated;
     }
 
     /// Returns the raftstore's problems, and those that the raftstore cannot see itself.

@@ -207,6 +207,9 @@ pub struct HealthReport {
     pub apply_backlog_bytes: u64,
     /// Whether the store rejects new entries until it has worked off its backlog.
     pub is_backlogged: bool,
+    /// Whether the store limits its writers, and flushes about as fast as the other stores. Its
+    /// load then explains a long `disk_latency`.
+    pub is_saturated: bool,
     /// Whether the store reaches the scheduler leader only through another scheduler member.
     pub is_forwarded: bool,
     /// The size of the files that do not have the newest encryption key yet, or `None` if the store

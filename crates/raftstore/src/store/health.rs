@@ -60,6 +60,8 @@ pub struct StoreHealth {
     pub apply_stalled_ticks: u64,
     /// Whether the store takes no writes until it has persisted or applied more of its log.
     pub is_backlogged: bool,
+    /// Whether the store limits its writers, and flushes about as fast as the other stores.
+    pub is_saturated: bool,
     /// Whether another store reports [`StoreStatus::has_light_clients`].
     pub others_have_light_clients: bool,
     /// The bytes per second at which the store should admit writes, so that all replicas keep up.
@@ -89,6 +91,7 @@ impl<A> Store<A> {
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
             is_backlogged: self.backlog.is_backlogged(),
+            is_saturated: self.rates.is_saturated(),
             others_have_light_clients: others.any(|(_, status)| status.has_light_clients),
             write_limit: self.rates.limit(),
         }

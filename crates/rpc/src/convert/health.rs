@@ -35,6 +35,7 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         log_bytes: report.log_bytes,
         apply_backlog_bytes: report.apply_backlog_bytes,
         is_backlogged: report.is_backlogged,
+        is_saturated: report.is_saturated,
         is_forwarded: report.is_forwarded,
         stale_key_bytes: report.stale_key_bytes,
         master_key: report.master_key.clone(),
@@ -66,6 +67,7 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.log_bytes = health.log_bytes;
     report.apply_backlog_bytes = health.apply_backlog_bytes;
     report.is_backlogged = health.is_backlogged;
+    report.is_saturated = health.is_saturated;
     report.is_forwarded = health.is_forwarded;
     report.stale_key_bytes = health.stale_key_bytes;
     report.master_key.clone_from(&health.master_key);
@@ -124,6 +126,7 @@ mod tests {
             log_bytes: 10,
             apply_backlog_bytes: 11,
             is_backlogged: true,
+            is_saturated: true,
             is_forwarded: true,
             stale_key_bytes: Some(0),
             master_key: "old".to_owned(),

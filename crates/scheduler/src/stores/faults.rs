@@ -160,8 +160,10 @@ impl<'a> Health<'a> {
     /// Returns a store's symptoms after its heartbeat with `report`.
     pub(crate) fn diagnose(&self, known: &KnownStore, report: &HealthReport) -> Symptoms {
         let old = &known.symptoms;
-        let is_slow =
-            report.is_disk_hung() || report.disk_latency >= self.slow_latency_of(known.store.id);
+        // Fsyncs on a saturated disk can take a hundred times as long as just below its limit.
+        let is_busy = report.is_saturated && !mutant!("busy_store_is_evicted");
+        let is_slow = report.is_disk_hung()
+            || (!is_busy && report.disk_latency >= self.slow_latency_of(known.store.id));
         let is_far = self.is_far(known.store.id);
         let has_risen = report.network.is_some_and(|latency| latency.has_risen());
 

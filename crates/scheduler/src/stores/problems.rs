@@ -50,7 +50,8 @@ impl Health<'_> {
 
             // A disk that is also slow relative to the others has a fault instead.
             let latency = stats.health.disk_latency;
-            if latency >= HARMFUL_FSYNC && latency < self.slow_latency_of(id) {
+            let is_ordinary = stats.health.is_saturated || latency < self.slow_latency_of(id);
+            if latency >= HARMFUL_FSYNC && is_ordinary {
                 found.push(Problem::new(ProblemKind::SlowDisk));
             }
             problems.extend(found.into_iter().map(|problem| (Some(id), problem)));

@@ -77,6 +77,11 @@ impl WriteRates {
         self.is_slow
     }
 
+    /// Returns whether this store limits its writers, with a disk that is as fast as the others.
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.engine.limit.is_some() && self.engine.disk_speed.is_some() && !self.is_slow
+    }
+
     /// Returns the share and the disk speed for the next status. They keep their values in `old`
     /// through small changes, because each change is sent to all stores.
     pub(crate) fn announcement(&self, old: &StoreStatus) -> (Option<u64>, Option<u64>) {
