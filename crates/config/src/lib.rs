@@ -207,8 +207,8 @@ settings! {
         /// is larger than this value. With 0, the quota is typically 10 to 20% of `memory.limit`, and
         /// larger responses run one at a time.
         end_point_memory_quota "server.end-point-memory-quota": ByteSize = ByteSize(0);
-        /// The maximum rate, in bytes per second, at which a store sends region snapshots. 0 means
-        /// no limit.
+        /// The maximum rate, in bytes per second after compression, at which a store sends region
+        /// snapshots. 0 means no limit.
         snap_io_max_bytes_per_sec "server.snap-io-max-bytes-per-sec": ByteSize = ByteSize::mib(100);
         /// The request bytes that a client can send to a store per gRPC stream and round trip. Raise
         /// it for distant clients. Each stream may buffer this much. The value is clamped to between
@@ -307,8 +307,8 @@ settings! {
         replica_schedule_limit "schedule.replica-schedule-limit": usize = 64;
         /// The maximum number of concurrent region merges. 0 disables automatic merges.
         merge_schedule_limit "schedule.merge-schedule-limit": usize = 8;
-        /// The maximum number of hot regions that are moved concurrently to spread their traffic.
-        /// 0 disables hot-region balancing.
+        /// The maximum number of hot regions that move to or from one store at a time, to spread
+        /// their traffic. 0 disables hot-region balancing.
         hot_region_schedule_limit "schedule.hot-region-schedule-limit": usize = 4;
         /// A region of at most this many MiB is merged into a neighbour. 0 disables automatic
         /// merges.
@@ -319,9 +319,9 @@ settings! {
         /// How long a region is not merged after it was split. No region is merged for this long
         /// after the scheduler starts or its leader changes.
         split_merge_interval "schedule.split-merge-interval": Duration = Duration::from_secs(60 * 60);
-        /// The maximum number of concurrent snapshots per store. The scheduler adds no replicas to
-        /// a store that is receiving or applying this many snapshots. If a store is sending this
-        /// many snapshots, region balancing skips the regions whose leader is on that store.
+        /// The maximum number of concurrent snapshots of a store that is not tinykv's, such as TiKV.
+        /// The scheduler adds no replicas to a store that is receiving or applying this many. If a
+        /// store is sending this many, region balancing skips the regions that it leads.
         max_snapshot_count "schedule.max-snapshot-count": usize = 4;
         /// The maximum number of pending peers (replicas that lag behind their leader) per store.
         /// The scheduler adds no replicas to a store that has reached this limit.
@@ -508,7 +508,7 @@ settings! {
     /// threads that serve other requests.
     readpool: ReadPoolSettings {
         /// The number of threads in the read pool (minimum 2). 0 means the number of CPUs plus one.
-        /// Threads that wait for the disk do not count.
+        /// Threads that wait for the disk do not count. The stores of a process share the pool.
         max_thread_count "readpool.unified.max-thread-count": usize = 0;
         /// The maximum number of queued reads per read pool thread. One connection may use half of
         /// the queue. Further reads are rejected with a "server is busy" error.

@@ -86,7 +86,7 @@ pub(crate) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
     // Divide the key space at the bounds of the active regions, and sum the rates of ranges with
     // the same start.
     let mut ranges = vec![(Bytes::new(), [0.0; METRICS])];
-    for (range, Traffic { read, write }) in active {
+    for (range, Traffic { read, write, .. }) in active {
         ranges.push((truncate_key(&range.start), [read.bytes, write.bytes, read.keys, write.keys]));
         ranges.push((truncate_key(&range.end), [0.0; METRICS]));
     }

@@ -68,6 +68,8 @@ impl History {
         let mut reads = Vec::new();
         let mut writes = Vec::new();
         for (store, probe) in probes {
+            // An empty sample tells an unreachable store from a removed one.
+            sample.nodes.push(NodeSample { id: store.0, ..NodeSample::default() });
             let Some(probe) = probe else { continue };
             let known = self.probes.entry(store).or_default();
             push_probe(known, probe);
@@ -85,6 +87,7 @@ impl History {
             sample.writes += write_rate;
             sample.region_errors += rate(new.region_errors.saturating_sub(old.region_errors));
             sample.other_errors += rate(new.other_errors.saturating_sub(old.other_errors));
+            sample.nodes.pop();
             sample.nodes.push(store_sample(store, old, new, interval_ms));
             let uptime_ms = new.uptime_ms;
 
@@ -181,6 +184,7 @@ fn store_sample(
         errors: Some(per_second(errors(new).saturating_sub(errors(old)), interval_ms) as f32),
         p99_ms: quantile_ms(&latencies, 0.99).map(|ms| ms as f32),
         fsync_p99_ms: quantile_ms(&fsyncs, 0.99).map(|ms| ms as f32),
+        data_bytes: new.data_bytes.map(|bytes| bytes as f32),
         ..usage.unwrap_or_default()
     }
 }

@@ -79,6 +79,7 @@ fn roll_up_node(samples: &[&NodeSample]) -> NodeSample {
         resident_bytes: max(|node| node.resident_bytes),
         received_bytes: mean(|node| node.received_bytes),
         sent_bytes: mean(|node| node.sent_bytes),
+        data_bytes: mean(|node| node.data_bytes),
         ..*samples[0]
     }
 }

@@ -1,6 +1,6 @@
 //! Implements the dashboard's [`Source`] on top of the caches and the records.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
 use client::KeyLayout;
@@ -280,10 +280,23 @@ pub(crate) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
                 ("resident_bytes", node.resident_bytes),
                 ("received_bytes", node.received_bytes),
                 ("sent_bytes", node.sent_bytes),
+                ("data_bytes", node.data_bytes),
             ];
             for (metric, value) in values.into_iter().filter(|(_, value)| value.is_some()) {
                 series.entry(metric).or_insert_with(|| vec![None; samples.len()])[index] = value;
             }
+        }
+    }
+
+    let stores = |sample: &TrafficSample| -> BTreeSet<u64> {
+        sample.nodes.iter().filter(|node| !node.is_scheduler).map(|node| node.id).collect()
+    };
+    for (before, after) in samples.iter().zip(samples.iter().skip(1)) {
+        let (old, new) = (stores(before), stores(after));
+        let joined = Vec::from_iter(&new - &old);
+        let removed = Vec::from_iter(&old - &new);
+        if old != new {
+            history.changes.push(model::StoreChange { at_ms: after.at_ms, joined, removed });
         }
     }
     history

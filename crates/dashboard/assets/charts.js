@@ -5,9 +5,11 @@ import { color, element, onThemeChange, poll } from "./live.js";
 
 /**
  * @typedef {Record<string, number | null> & { at_ms: number }} Sample
- * @typedef {{ field: string, label: string, color: string, isDashed?: boolean }} Series
+ * @typedef {{ field: string, label: string, color: string, isDashed?: boolean,
+ *   isMinor?: boolean }} Series
  * @typedef {{ id: string, format: (value: number) => string, series: Series[] }} Chart
  * @typedef {Record<string, Record<string, (number | null)[]>>} SeriesByNode
+ * @typedef {{ at_ms: number, joined: number[], removed: number[] }} StoreChange
  * @typedef {{ times_ms: number[], stores: SeriesByNode, schedulers: SeriesByNode }} NodeHistory
  */
 
@@ -64,6 +66,7 @@ const CLUSTER_CHARTS = [
 
 /** The format of each metric that has a chart by node. */
 const NODE_METRICS = {
+  data_bytes: bytes,
   requests: compact,
   p99_ms: latency,
   cpu_cores: percent,
@@ -76,6 +79,8 @@ const NODE_METRICS = {
 
 /** @type {Sample[]} */
 let samples = [];
+/** @type {StoreChange[]} */
+let changes = [];
 let charts = IS_BY_NODE ? [] : CLUSTER_CHARTS;
 
 /**
@@ -99,9 +104,57 @@ function chartsByNode({ times_ms, stores, schedulers }) {
       const color = `series-${(index % COLORS) + 1}`;
       return [{ field, label, color, isDashed: role === "Scheduler" }];
     });
-    return { id, format, series };
+    return { id, format, series: nodes.length > COLORS ? highlightExtremes(series, rows) : series };
   });
   return [byMetric, rows];
+}
+
+/**
+ * Greys out all but the three highest lines and the lowest one, because the colours would repeat.
+ *
+ * @param {Series[]} series
+ * @param {Sample[]} rows
+ * @returns {Series[]} The grey lines, and then the others, which are drawn on top.
+ */
+function highlightExtremes(series, rows) {
+  const recent = rows.slice(-6);
+  const level = (/** @type {Series} */ { field }) =>
+    recent.reduce((sum, row) => sum + (row[field] ?? 0), 0);
+  const isPresent = (/** @type {Series} */ { field }) =>
+    recent.some((row) => typeof row[field] === "number");
+
+  const ranked = series.filter(isPresent).sort((a, b) => level(b) - level(a));
+  const extremes = [...ranked.slice(0, 3), ...ranked.slice(3).slice(-1)];
+  const others = series.filter((line) => !extremes.includes(line));
+  return [
+    ...others.map((line) => ({ ...line, color: "follower", isMinor: true })),
+    ...extremes.map((line, rank) => ({ ...line, color: `series-${rank + 1}` })),
+  ];
+}
+
+/**
+ * Draws a line with a label wherever stores have joined or left.
+ *
+ * @param {uPlot} plot
+ * @returns {void}
+ */
+function markChanges(plot) {
+  const { ctx, bbox } = plot;
+  const describe = (/** @type {string} */ sign, /** @type {number[]} */ ids) =>
+    ids.length === 1 ? [`${sign} store ${ids[0]}`] : ids.length ? [`${sign} ${ids.length} stores`] : [];
+
+  ctx.save();
+  ctx.fillStyle = color("muted");
+  ctx.font = `${11 * devicePixelRatio}px ${getComputedStyle(plot.root).fontFamily}`;
+  ctx.textAlign = "right";
+  ctx.textBaseline = "top";
+  for (const [index, { at_ms, joined, removed }] of changes.entries()) {
+    const x = plot.valToPos(at_ms / 1000, "x", true);
+    const label = [...describe("+", joined), ...describe("−", removed)].join(", ");
+    ctx.fillRect(x, bbox.top, devicePixelRatio, bbox.height);
+    ctx.fillText(`${label} `, x, bbox.top + (index % 3) * 12 * devicePixelRatio);
+  }
+  ctx.restore();
 }
 
 /**
@@ -134,7 +187,8 @@ function seriesOptions(chart, series) {
   return {
     label: series.label,
     stroke,
-    width: 1.5,
+    class: series.isMinor ? "minor" : undefined,
+    width: series.isMinor ? 1 : 1.5,
     dash: series.isDashed ? [4, 4] : undefined,
     fill: IS_BY_NODE || chart.format === latency ? undefined : stroke.replace(")", ", 0.1)"),
     points: { show: false },
@@ -163,6 +217,7 @@ function draw(chart) {
     legend: {
       markers: { dash: (_plot, n) => (chart.series[n - 1]?.isDashed ? "dotted" : "solid") },
     },
+    hooks: { draw: [markChanges] },
     cursor: { sync: { key: "overview" }, y: false, drag: { x: false, y: false } },
     scales: {
       x: {
@@ -223,6 +278,7 @@ poll(url, REFRESH_MS, (body) => {
   const history = JSON.parse(body);
   const [wanted, rows] = IS_BY_NODE ? chartsByNode(history) : [CLUSTER_CHARTS, history];
   samples = markGaps(rows);
+  changes = history.changes ?? [];
 
   // A redraw shows the lines that the user has hidden, so it happens only if the nodes change.
   if (JSON.stringify(wanted) !== JSON.stringify(charts)) {

@@ -145,6 +145,19 @@ pub struct NodeHistory {
     pub stores: BTreeMap<u64, NodeSeries>,
     /// The series of each scheduler member, by member ID.
     pub schedulers: BTreeMap<u64, NodeSeries>,
+    /// The times at which stores have joined or left, oldest first.
+    pub changes: Vec<StoreChange>,
+}
+
+/// The stores that have joined or left between two samples.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct StoreChange {
+    /// The time of the later sample.
+    pub at_ms: u64,
+    /// The IDs of the new stores.
+    pub joined: Vec<u64>,
+    /// The IDs of the stores that have become tombstones.
+    pub removed: Vec<u64>,
 }
 
 /// A node's value at each time of a [`NodeHistory`], by the name of the metric.

@@ -191,6 +191,7 @@ impl Health {
         notes.extend(crate::encryption::notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &summary).map(Finding::without_remedy));
+        notes.extend(snapshot.faults.rebalancing.map(|it| Finding::without_remedy(it.describe())));
         notes.extend(upgrade_notes(snapshot));
         notes.extend(plaintext_note(&snapshot.plaintext_ports));
 

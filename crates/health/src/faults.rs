@@ -74,6 +74,11 @@ pub struct Faults {
     /// A note for each setting that differs between nodes although it should not.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mixed_settings: Vec<Finding>,
+    /// The progress of the replicas that are moving, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebalancing: Option<crate::Rebalancing>,
+    /// Whether the scheduler has nothing left to move. `None` if its release does not report that.
+    pub is_settled: Option<bool>,
 }
 
 /// The faults of one store.

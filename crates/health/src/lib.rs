@@ -27,6 +27,7 @@ mod machines;
 mod placement;
 mod problems;
 mod quorum;
+mod rebalancing;
 pub mod redact;
 mod snapshot;
 mod summary;
@@ -45,6 +46,7 @@ pub use finding::Finding;
 pub use keys::{KeyFormat, KeyName};
 pub use placement::Placement;
 pub use problems::ReportedProblem;
+pub use rebalancing::Rebalancing;
 pub use snapshot::{
     ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores, visit_regions,
 };

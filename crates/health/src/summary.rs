@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use client::RegionInfo;
 use scheduler::{Now, Scheduler, StoreFilter};
 use serde::{Deserialize, Serialize};
-use types::{Bytes, PeerRole, ReplicaOverrides, StoreId, limits::DISK_RESERVE_BYTES};
+use types::{Bytes, Peer, PeerRole, ReplicaOverrides, StoreId, limits::DISK_RESERVE_BYTES};
 
 use crate::{
     ClusterSnapshot, RegionCounts,
@@ -201,7 +201,9 @@ impl Summarizer {
             summary.unavailable_examples.push(id);
         }
 
-        for peer in &info.region.peers {
+        // A pending learner is usually still waiting for its data.
+        let is_empty = |peer: &&Peer| peer.role == PeerRole::Learner && info.pending.contains(peer);
+        for peer in info.region.peers.iter().filter(|peer| !is_empty(peer)) {
             summary.stores.entry(peer.store_id.0).or_default().replicas += 1;
         }
         if let Some(leader) = info.leader {
@@ -239,7 +241,7 @@ pub fn region_info(known: &scheduler::RegionInfo) -> RegionInfo {
 
 #[cfg(test)]
 mod tests {
-    use types::{Peer, Region, RegionId};
+    use types::{Region, RegionId};
 
     use super::*;
 

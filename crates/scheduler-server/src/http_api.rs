@@ -62,6 +62,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/cluster/status", get(boxed(cluster_status)))
         .route("/stores", get(boxed(stores::list)))
         .route("/stores/check", get(boxed(stores::by_state_name)))
+        .route("/stores/progress", get(boxed(stores::progress)))
         .route("/stores/remove-tombstone", delete(boxed(stores::remove_tombstones)))
         .route("/store/{id}", get(boxed(stores::by_id)).delete(boxed(stores::remove)))
         .route("/store/{id}/state", post(boxed(stores::set_state)))

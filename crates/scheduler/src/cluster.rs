@@ -24,7 +24,7 @@ pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use split::SplitIds;
 pub use traffic::{Direction, HotRegion, Rate, Traffic};
-pub(crate) use traffic::{HOT, Heat, Meters};
+pub(crate) use traffic::{HOT, Heat, Meters, WARM};
 
 /// Cluster-wide settings that clients can read and change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -113,8 +113,9 @@ pub use rules::{
 };
 pub use schedule::{
     Change, ChangeStyle, DispatchedStep, Exposure, FilterReason, Instruction, Misplacement,
-    OperatorInfo, PeerChange, PeerChangeKind, PlacementReport, ReplicationState, RuleFit,
-    STEP_BUDGET, ScheduleConfig, SplitThresholds, Status, Step, UnmetRule, is_merge_barrier,
+    OperatorInfo, PeerChange, PeerChangeKind, PlacementReport, Rebalancing, ReplicationState,
+    RuleFit, STEP_BUDGET, ScheduleConfig, SplitThresholds, Status, Step, StoreProgress, UnmetRule,
+    is_merge_barrier,
 };
 pub use scheduler::{Scheduler, StateCopy};
 pub use stores::{

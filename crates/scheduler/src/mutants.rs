@@ -11,6 +11,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     ("balancers_ignore_traffic", "the balancers keep undoing the moves of hot regions"),
     ("busy_zone_is_skipped", "a repair doubles up a zone because the right zone is busy"),
+    ("cold_regions_move_first", "new stores get their load only with the last of their data"),
     ("disconnected_store_is_drained", "a store is drained after missing two heartbeats"),
     ("evicted_store_keeps_its_leaders", "a slow store keeps leading its regions"),
     ("fresh_splits_are_merged", "a region is merged right after it was split"),

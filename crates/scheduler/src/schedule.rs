@@ -21,6 +21,7 @@ mod guard;
 mod merge;
 mod operator;
 mod patrol;
+mod progress;
 mod queue;
 mod report;
 mod scatter;
@@ -51,6 +52,7 @@ pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
 pub(crate) use operator::{Draft, Operator, build};
+pub use progress::{Rebalancing, StoreProgress};
 pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
 pub(crate) use state::Schedule;
@@ -184,10 +186,7 @@ impl Coordinator<'_> {
     }
 
     fn balance(&mut self) {
-        let regions = &self.cluster.regions;
-        // Wait until all regions have sent a heartbeat. A region's size is unknown before its first
-        // heartbeat, so its stores would appear emptier than they are.
-        if regions.reported() < regions.len() && !self.state.prepare_timed_out(self.cluster) {
+        if !self.state.is_balancing(self.cluster) {
             return;
         }
 
@@ -209,7 +208,7 @@ impl Coordinator<'_> {
             let plan = match balancer {
                 Balancer::Leader => balance_leader(&self.view(), &mut rng),
                 Balancer::Region => balance_region(&self.view(), &mut rng),
-                Balancer::Hot => balance_hot(&self.view()),
+                Balancer::Hot => balance_hot(&self.view(), &mut rng),
             };
             self.state.set_rng(rng);
 
@@ -261,12 +260,13 @@ impl Coordinator<'_> {
         {
             let draft = Draft { steps: steps[steps.len() - 1..].to_vec(), depends_on };
             let plan = Plan { region: target, ..plan.clone() };
-            started.push(Operator::new(&plan, draft, other.region.epoch, now));
+            started.push(Operator::new(&plan, draft, other, now));
         }
-        started.push(Operator::new(plan, Draft { steps, depends_on }, region.region.epoch, now));
+        started.push(Operator::new(plan, Draft { steps, depends_on }, &region, now));
 
         if plan.cause == Cause::Hot {
-            self.cluster.history.on_hot_move(plan.region, now);
+            let reads_disk = self.cluster.meters.traffic(plan.region).reads_disk();
+            self.cluster.history.on_hot_move(plan.region, reads_disk, now);
         }
         self.state.start_operators(started, self.cluster, self.stores);
         true

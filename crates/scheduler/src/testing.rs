@@ -66,7 +66,7 @@ pub fn decide(
     let region = view.regions.get(plan.region)?;
     let steps = build(&plan, region, &view, PeerId(0))?;
     let draft = Draft { steps, depends_on: crate::LogPosition::default() };
-    let operator = Operator::new(&plan, draft, region.region.epoch, Duration::ZERO);
+    let operator = Operator::new(&plan, draft, region, Duration::ZERO);
     Some(operator.info(Status::Running))
 }
 

@@ -14,7 +14,8 @@
 //! Even seeds run a *labelled* cluster of 6 to 30 stores, with random locations, capacities and
 //! rules (`topology.rs`). Every rule that the stores can satisfy must be met (`placement.rs`).
 //!
-//! Each seed also runs a second scenario, which checks timestamps against the time (`clocks.rs`).
+//! Each seed also runs two other scenarios. One checks timestamps against the time (`clocks.rs`),
+//! and one how soon new stores relieve the old ones (`relief.rs`).
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
@@ -30,6 +31,7 @@ mod merges;
 mod placement;
 mod policy;
 mod races;
+mod relief;
 mod rules;
 mod sickness;
 mod topology;
@@ -142,6 +144,9 @@ impl Simulation for Clusters {
             if scheduler::CLOCK_MUTANTS.iter().any(|mutant| mutant.0 == name) {
                 return runner::run_scenario::<clocks::Clocks>(seed, settings);
             }
+            if name == "cold_regions_move_first" {
+                return runner::run_scenario::<relief::Relief>(seed, settings);
+            }
             let is_relevant = LABEL_MUTANTS.contains(&name) == topology::is_labelled(seed);
             let until = if is_relevant { settings.until } else { Some(0) };
             return runner::run_scenario::<Clusters>(seed, Settings { until, ..settings });
@@ -152,7 +157,14 @@ impl Simulation for Clusters {
         if runner::run_scenario::<clocks::Clocks>(seed, untraced).violation.is_some() {
             return runner::run_scenario::<clocks::Clocks>(seed, settings);
         }
-        runner::run_scenario::<Clusters>(seed, settings)
+        let relief = runner::run_scenario::<relief::Relief>(seed, untraced);
+        if relief.violation.is_some() {
+            return runner::run_scenario::<relief::Relief>(seed, settings);
+        }
+
+        let mut run = runner::run_scenario::<Clusters>(seed, settings);
+        run.counts.extend(relief.counts.into_iter().filter(|(name, _)| name.ends_with("_ms")));
+        run
     }
 }
 

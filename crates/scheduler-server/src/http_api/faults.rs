@@ -66,6 +66,8 @@ pub(super) async fn list(
             placement: Placement::of(scheduler)?,
             encryption,
             mixed_settings,
+            rebalancing: scheduler.rebalancing().map(|it| it.total.into()),
+            is_settled: Some(scheduler.is_settled()),
         };
         Ok(Response { value, after: LogPosition::default() })
     });

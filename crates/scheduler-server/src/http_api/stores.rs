@@ -5,8 +5,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::{
     Json,
     extract::{Path, Query, State},
+    http::StatusCode,
 };
-use scheduler::{Now, ScheduleConfig, Scheduler, StoreFilter, StoreInfo, StoreState};
+use scheduler::{
+    Now, Rebalancing, ScheduleConfig, Scheduler, StoreFilter, StoreInfo, StoreProgress, StoreState,
+};
 use serde_json::{Value, json};
 use types::StoreId;
 
@@ -84,8 +87,56 @@ pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> A
     Ok(Json(store.await?))
 }
 
-/// Starts decommissioning a store. The request is rejected if too few stores would remain to host
-/// the store's replicas. As in PD, `?force` skips that check.
+/// Returns the progress of the store `?id=N`, or of all stores with `?action=preparing` or
+/// `?action=removing`. As in PD, the speed is in MiB per second.
+pub(super) async fn progress(
+    State(pd): State<PdService>,
+    Query(parameters): Parameters,
+) -> ApiResult {
+    let find = |name| parameters.iter().find(|it| it.0 == name).map(|it| it.1.as_str());
+    let id = find("id").map(parse_id).transpose()?;
+    let action = find("action").filter(|_| id.is_none());
+    if id.is_none() && !matches!(action, Some("preparing" | "removing")) {
+        return Err(ApiError::bad_request("expected id=N, action=preparing or action=removing"));
+    }
+
+    let rebalancing = call_core(&pd, |scheduler, _| {
+        Ok(scheduler::Response { value: scheduler.rebalancing(), after: Default::default() })
+    });
+    let Rebalancing { receiving, leaving, .. } = rebalancing.await?.unwrap_or_default();
+
+    for (name, mut stores) in [("preparing", receiving), ("removing", leaving)] {
+        stores.retain(|store, _| id == Some(*store) || action == Some(name));
+        if stores.is_empty() {
+            continue;
+        }
+
+        let sum = |field: fn(&StoreProgress) -> u64| stores.values().map(field).sum::<u64>() as f64;
+        let moved = sum(|it| it.bytes_moved);
+        let left = sum(|it| it.bytes_left);
+        let rate = sum(|it| it.bytes_per_second);
+        let mut progress = json!({
+            "action": name,
+            "progress": if left > 0.0 { moved / (moved + left) } else { 1.0 },
+            "current_speed": rate / f64::from(1 << 20),
+            "left_seconds": if left > 0.0 { (left / rate).min(f64::MAX) } else { 0.0 },
+        });
+        if let Some(id) = id {
+            progress["store_id"] = id.0.into();
+        }
+        return Ok(Json(progress));
+    }
+    Err(ApiError(StatusCode::NOT_FOUND, "no progress found: no such data is moving".to_owned()))
+}
+
+fn parse_id(text: &str) -> Result<StoreId, ApiError> {
+    let invalid =
+        |_| ApiError::bad_request(format!("invalid store ID {text:?}: expected a number"));
+    text.parse().map(StoreId).map_err(invalid)
+}
+
+/// Starts decommissioning a store, and those in `?with=N` parameters. The request is rejected if
+/// the remaining stores could not take their replicas. As in PD, `?force` skips that check.
 pub(super) async fn remove(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
@@ -101,9 +152,22 @@ async fn decommission(
     parameters: &[(String, String)],
 ) -> Result<(), ApiError> {
     let is_forced = parameters.iter().any(|(name, value)| name == "force" && value != "false");
+    let mut ids = vec![id];
+    for (_, other) in parameters.iter().filter(|(name, _)| name == "with") {
+        ids.push(parse_id(other)?);
+    }
+
     let result = call_core(pd, move |scheduler, _| {
         if !is_forced {
-            scheduler.check_removal(id)?;
+            scheduler.check_removals(&ids)?;
+        }
+        // A mistyped ID must not leave the other stores decommissioning.
+        for &id in &ids {
+            let _ = scheduler.get_store(id)?;
+        }
+        // The last response waits for the records of all calls.
+        for &other in &ids[1..] {
+            let _ = scheduler.remove_store(other)?;
         }
         scheduler.remove_store(id)
     });

@@ -81,7 +81,6 @@ fn alternative(route: &[&str]) -> Option<&'static str> {
         ["store", _, "limit"] | ["stores", "limit", ..] => {
             "set schedule.region-schedule-limit or schedule.replica-schedule-limit"
         }
-        ["stores", "progress"] => "use `tinykv stores`",
 
         ["hotspot", "regions", "history"] | ["hotspot", "buckets"] | ["regions", "cpu"] => {
             "use `tinykv regions --hot` or the dashboard's heatmap"

@@ -18,6 +18,12 @@ const HOT_REST: Duration = Duration::from_secs(10 * 60);
 /// should not be spread over several rests.
 const HOT_SETTLE: Duration = Duration::from_secs(2 * 60);
 
+/// The effect of a hot move is known after this long, which covers the move and two measurements.
+const EFFECT_TIME: Duration = Duration::from_secs(40);
+
+/// An endless series of hot moves holds up other data for at most this long.
+const SPREADING_MAX: Duration = Duration::from_secs(10 * 60);
+
 /// The number of evicted regions to remember. Each split adds one, and a gap lasts only seconds.
 const EVICTED_MAX: usize = 1024;
 
@@ -34,6 +40,8 @@ pub(crate) struct History {
     /// The time of the first move in a series of hot-region moves.
     hot_moves: BTreeMap<RegionId, Duration>,
     last_hot_move: Option<Duration>,
+    /// The first and the last move in the latest series of those that spread disk reads.
+    disk_moves: Option<(Duration, Duration)>,
     /// Regions whose eviction left a gap in the region tree, oldest first.
     evicted: VecDeque<Evicted>,
     next_prune: Duration,
@@ -71,7 +79,19 @@ impl History {
         self.last_hot_move.is_some_and(|last| now < last + HOT_SETTLE)
     }
 
-    pub(crate) fn on_hot_move(&mut self, region: RegionId, now: Duration) {
+    /// Returns whether more moves of disk reads may follow. Other moves should wait, because they
+    /// take disk time from those reads. Their stores would then seem to have less load.
+    pub(crate) fn is_spreading_disk_reads(&self, now: Duration) -> bool {
+        let is_recent = |(first, last)| now < last + EFFECT_TIME && now < first + SPREADING_MAX;
+        self.disk_moves.is_some_and(is_recent)
+    }
+
+    pub(crate) fn on_hot_move(&mut self, region: RegionId, reads_disk: bool, now: Duration) {
+        if reads_disk {
+            let series = self.disk_moves.filter(|(_, last)| now < *last + EFFECT_TIME);
+            self.disk_moves = Some((series.map_or(now, |(first, _)| first), now));
+        }
+
         self.last_hot_move = Some(now);
         let first = self.hot_moves.entry(region).or_insert(now);
         if now >= *first + HOT_SETTLE {
@@ -145,5 +165,27 @@ impl Cluster {
                 evicted.push_back(Evicted { region: other.clone(), is_old: false });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spreading_of_disk_reads_ends_even_if_the_moves_do_not() {
+        let mut history = History::default();
+        history.on_hot_move(RegionId(1), false, Duration::ZERO);
+        assert!(!history.is_spreading_disk_reads(Duration::ZERO));
+
+        for now in (0..1000).step_by(10).map(Duration::from_secs) {
+            history.on_hot_move(RegionId(1), true, now);
+            assert_eq!(history.is_spreading_disk_reads(now), now < SPREADING_MAX);
+        }
+
+        let later = Duration::from_secs(2000);
+        history.on_hot_move(RegionId(1), true, later);
+        assert!(history.is_spreading_disk_reads(later + EFFECT_TIME / 2));
+        assert!(!history.is_spreading_disk_reads(later + EFFECT_TIME));
     }
 }

@@ -51,6 +51,8 @@ pub struct RegionInfo {
     pub queries_written: u64,
     /// Read requests since the previous heartbeat.
     pub queries_read: u64,
+    /// The waits of those requests for the disk.
+    pub disk_reads: u64,
     /// The time since the previous heartbeat, which the traffic counters cover.
     pub interval: Duration,
 }

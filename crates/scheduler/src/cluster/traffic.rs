@@ -6,6 +6,8 @@
 //!
 //! Balancing compares *heat*, a single number for the bytes, keys and requests of one direction. A
 //! region's read heat loads the leader's store, and its write heat loads the stores of all peers.
+//! Read heat estimates the cost, so it counts disk reads, and discounts the rows of long scans.
+//! The write heat of leaders has a total of its own, because a write costs its leader more CPU time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,6 +48,18 @@ const CHILDREN_MAX: usize = 64;
 
 /// The heat at which a region is hot.
 pub(crate) const HOT: i64 = 1000;
+
+/// The heat from which a region's reads count. Many such regions can saturate a disk together.
+pub(crate) const WARM: i64 = HOT / 64;
+
+/// This many disk reads per second add [`HOT`] to the heat. A volume serves about a sixtieth of the
+/// small gets that a store serves from memory.
+const HOT_DISK_READS: f64 = 2.0;
+
+/// Beyond this many rows of a request, a row counts as a fraction (1/n). Such a row costs far less
+/// CPU time than a get does.
+const FULL_ROWS_MAX: f64 = 16.0;
+const SCANNED_ROW_DIVISOR: f64 = 32.0;
 
 /// The maximum heat. The total heat of ten million regions does not overflow.
 const HEAT_MAX: f64 = 1e11;
@@ -90,6 +104,8 @@ pub struct Traffic {
     pub read: Rate,
     /// The write rate.
     pub write: Rate,
+    /// The waits of reads for the disk.
+    pub disk_reads: f64,
 }
 
 impl Traffic {
@@ -103,18 +119,31 @@ impl Traffic {
 
     /// Returns whether a region with this traffic is hot in the given direction.
     pub fn is_hot(&self, direction: Direction) -> bool {
-        self.heat().of(direction) >= HOT
+        self.hotness(direction) >= 1.0
+    }
+
+    /// Returns whether the disk reads alone make a region hot.
+    pub(crate) fn reads_disk(&self) -> bool {
+        self.disk_reads >= HOT_DISK_READS
+    }
+
+    /// Returns the rate in one direction, relative to the rate at which a region is hot.
+    fn hotness(&self, direction: Direction) -> f64 {
+        let rate = self.rate(direction);
+        let hot = direction.hot_rate();
+        (rate.bytes / hot.bytes).max(rate.keys / hot.keys).max(rate.queries / hot.queries)
     }
 
     pub(crate) fn heat(&self) -> Heat {
-        let heat = |direction: Direction| {
-            let rate = self.rate(direction);
-            let hot = direction.hot_rate();
-            let ratio =
-                (rate.bytes / hot.bytes).max(rate.keys / hot.keys).max(rate.queries / hot.queries);
-            (ratio * HOT as f64).min(HEAT_MAX) as i64
-        };
-        Heat { read: heat(Direction::Read), write: heat(Direction::Write) }
+        let Rate { keys, queries, .. } = self.read;
+        let is_scanned = queries > 0.0 && keys > FULL_ROWS_MAX * queries;
+        let full_share = if is_scanned { FULL_ROWS_MAX * queries / keys } else { 1.0 };
+        let weight = full_share + (1.0 - full_share) / SCANNED_ROW_DIVISOR;
+        let read = weight * self.hotness(Direction::Read) + self.disk_reads / HOT_DISK_READS;
+
+        let heat = |hotness: f64| (hotness * HOT as f64).min(HEAT_MAX) as i64;
+        let write = heat(self.hotness(Direction::Write));
+        Heat { read: heat(read), write, led: write }
     }
 
     fn from_counts(read: [u64; 3], write: [u64; 3]) -> Traffic {
@@ -122,7 +151,7 @@ impl Traffic {
             let [bytes, keys, queries] = counts.map(|count| count as f64);
             Rate { bytes, keys, queries }
         };
-        Traffic { read: rate(read), write: rate(write) }
+        Traffic { read: rate(read), write: rate(write), disk_reads: 0.0 }
     }
 
     /// Returns the sum of two rates.
@@ -140,7 +169,11 @@ impl Traffic {
             keys: combine(own.keys, other.keys),
             queries: combine(own.queries, other.queries),
         };
-        Traffic { read: rate(self.read, other.read), write: rate(self.write, other.write) }
+        Traffic {
+            read: rate(self.read, other.read),
+            write: rate(self.write, other.write),
+            disk_reads: combine(self.disk_reads, other.disk_reads),
+        }
     }
 }
 
@@ -160,6 +193,8 @@ pub struct HotRegion {
 pub(crate) struct Heat {
     pub(crate) read: i64,
     pub(crate) write: i64,
+    /// The part of `write` that counts at leaders. For a region, that is all of it.
+    pub(crate) led: i64,
 }
 
 impl Heat {
@@ -231,6 +266,9 @@ pub(crate) struct RegionMeter {
     pub(crate) heat: Heat,
     /// The number of consecutive measurements with hot reads and with hot writes.
     degrees: [u32; 2],
+    /// The number of consecutive measurements with warm or hot reads.
+    pub(crate) warm_degree: u32,
+    pub(crate) weight: i64,
     leader: Option<StoreId>,
     stores: Vec<StoreId>,
 }
@@ -238,7 +276,7 @@ pub(crate) struct RegionMeter {
 impl RegionMeter {
     /// Returns the number of consecutive measurements in which the region was hot.
     pub(crate) fn degree(&self, direction: Direction) -> u32 {
-        if self.heat.of(direction) >= HOT { self.degrees[direction as usize] } else { 0 }
+        if self.meter.traffic.is_hot(direction) { self.degrees[direction as usize] } else { 0 }
     }
 
     /// Returns the stores that carry the region's traffic in the given direction.
@@ -265,7 +303,9 @@ impl Totals {
         self.cluster.read += read;
         self.cluster.write += write;
         if let Some(leader) = region.leader {
-            self.stores.entry(leader).or_default().read += read;
+            let store = self.stores.entry(leader).or_default();
+            store.read += read;
+            store.led += write;
         }
         for &store in &region.stores {
             self.stores.entry(store).or_default().write += write;
@@ -279,7 +319,7 @@ pub(crate) struct Meters {
     regions: BTreeMap<RegionId, RegionMeter>,
     stores: BTreeMap<StoreId, Meter>,
     totals: Totals,
-    /// The regions that are hot in either direction.
+    /// The regions that are hot in either direction, by their rates or by their heat.
     hot: BTreeSet<RegionId>,
     next_decay: Duration,
     /// The region at which an unfinished round of decay resumes.
@@ -293,6 +333,7 @@ impl Meters {
             [report.bytes_read, report.keys_read, report.queries_read],
             [report.bytes_written, report.keys_written, report.queries_written],
         );
+        let counts = Traffic { disk_reads: report.disk_reads as f64, ..counts };
         let is_empty = counts == Traffic::default();
         if is_empty && !self.regions.contains_key(&report.region.id) {
             return;
@@ -303,6 +344,7 @@ impl Meters {
             // A new leader has not counted anything yet, which does not mean that traffic stopped.
             let has_counted = !is_empty || leader == region.leader;
             region.leader = leader;
+            region.weight = report.weight();
             region.stores.clear();
             region.stores.extend(report.region.peers.iter().map(|peer| peer.store_id));
 
@@ -312,6 +354,8 @@ impl Meters {
                     let is_hot = region.meter.traffic.is_hot(direction);
                     *degree = if is_hot { degree.saturating_add(1) } else { 0 };
                 }
+                let is_warm = region.meter.traffic.heat().read >= WARM;
+                region.warm_degree = if is_warm { region.warm_degree.saturating_add(1) } else { 0 };
             }
         });
     }
@@ -332,6 +376,7 @@ impl Meters {
                 region.meter.traffic = region.meter.traffic.times(0.5);
                 region.meter.measured = Duration::ZERO;
                 region.degrees = [0; 2];
+                region.warm_degree = 0;
             });
         }
     }
@@ -391,13 +436,26 @@ impl Meters {
         self.totals.cluster
     }
 
-    /// Returns the regions that are hot in the given direction, ordered by ID.
+    /// Returns the regions with at least the heat [`HOT`] in the given direction, ordered by ID.
     pub(crate) fn hot(
         &self,
         direction: Direction,
     ) -> impl Iterator<Item = (RegionId, &RegionMeter)> {
         let regions = self.hot.iter().map(|id| (*id, &self.regions[id]));
         regions.filter(move |(_, region)| region.heat.of(direction) >= HOT)
+    }
+
+    /// Returns the regions whose reads are warm but not hot, among `count` active ones. Each `seed`
+    /// selects other regions.
+    pub(crate) fn warm(
+        &self,
+        seed: u64,
+        count: usize,
+    ) -> impl Iterator<Item = (RegionId, &RegionMeter)> {
+        let last = self.regions.last_key_value().map_or(0, |(id, _)| id.0);
+        let first = RegionId(seed % last.saturating_add(1));
+        let regions = self.regions.range(first..).chain(self.regions.range(..first)).take(count);
+        regions.filter(|(_, it)| (WARM..HOT).contains(&it.heat.read)).map(|(id, it)| (*id, it))
     }
 
     /// Changes a region's meter and keeps the totals consistent.
@@ -412,7 +470,8 @@ impl Meters {
         }
         region.heat = region.meter.traffic.heat();
         self.totals.add(region, 1);
-        if region.heat.read.max(region.heat.write) >= HOT {
+        let has_hot_rate = region.meter.traffic.is_hot(Direction::Read);
+        if has_hot_rate || region.heat.read.max(region.heat.write) >= HOT {
             self.hot.insert(id);
         }
     }
@@ -475,6 +534,26 @@ impl Cluster {
             let rate = region.meter.traffic.rate(direction);
             Some(HotRegion { info, rate, degree: region.degree(direction) })
         };
-        self.meters.hot(direction).filter_map(hot_region).collect()
+        let regions = self.meters.hot.iter().map(|id| (*id, &self.meters.regions[id]));
+        regions
+            .filter(|(_, it)| it.meter.traffic.is_hot(direction))
+            .filter_map(hot_region)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_heat_follows_the_cost() {
+        let heat = |queries, keys, disk_reads| {
+            let read = Rate { bytes: 0.0, keys, queries };
+            Traffic { read, disk_reads, ..Traffic::default() }.heat().read / HOT
+        };
+        assert_eq!(heat(12_800.0, 12_800.0, 0.0), 100, "cached gets");
+        assert_eq!(heat(200.0, 200.0, 200.0), 101, "cold gets");
+        assert_eq!(heat(40.0, 400_000.0, 0.0), 102, "scans");
     }
 }

@@ -30,7 +30,8 @@ pub struct ScheduleConfig {
     pub replica_schedule_limit: usize,
     /// The maximum number of concurrent merges. 0 disables automatic merges.
     pub merge_schedule_limit: usize,
-    /// The maximum number of concurrent hot-region operators. 0 disables hot-region balancing.
+    /// The maximum number of concurrent hot-region operators per store. 0 disables hot-region
+    /// balancing.
     pub hot_region_schedule_limit: usize,
     /// A region of at most this many bytes is merged into a neighbour. 0 disables automatic merges.
     pub max_merge_region_size: u64,
@@ -45,9 +46,9 @@ pub struct ScheduleConfig {
     pub store_add_limit: usize,
     /// The maximum number of peers being removed from one store at a time.
     pub store_remove_limit: usize,
-    /// The per-store limit on concurrent snapshots. It applies separately to outgoing snapshots and
-    /// to incoming ones (being received or applied). A store at the limit is excluded from changes
-    /// that need another snapshot.
+    /// The limit on the concurrent snapshots of a store that is not tinykv's. It applies separately
+    /// to outgoing snapshots and to incoming ones (being received or applied). A store at the limit
+    /// is excluded from changes that need another snapshot.
     pub max_snapshot_count: u32,
     /// A store with this many pending (lagging) peers receives no new peers.
     pub max_pending_peer_count: u64,

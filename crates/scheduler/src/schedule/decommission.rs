@@ -16,10 +16,11 @@ const STRANDED_MAX: usize = 100;
 
 impl ClusterView<'_> {
     /// Checks that decommissioning a store can finish, i.e. that enough other stores remain to hold
-    /// its replicas.
-    pub(crate) fn check_removal(&self, id: StoreId) -> Result<()> {
+    /// its replicas. The stores in `leaving` do not remain.
+    pub(crate) fn check_removal(&self, id: StoreId, leaving: &[StoreId]) -> Result<()> {
         let positions = self
             .replacement_stores(id)
+            .filter(|it| !leaving.contains(&it.store.id))
             .filter_map(|it| self.policies.domains().position(it.store.id));
         let others: Vec<usize> = positions.collect();
         let regions = self.regions.store_counts(id).regions;
@@ -40,6 +41,44 @@ impl ClusterView<'_> {
         Ok(())
     }
 
+    /// Checks that the remaining disks have space for the data of the stores `ids`, and of those
+    /// that are already leaving. Placement rules may leave less room than this estimate.
+    pub(crate) fn check_space_for_removal(&self, ids: &[StoreId]) -> Result<()> {
+        let is_leaving =
+            |id: &StoreId| ids.contains(id) || self.health.state(*id) == Some(StoreState::Offline);
+        let (leaving, remaining): (Vec<_>, Vec<_>) = self.stores().partition(is_leaving);
+
+        // Region sizes ignore compression, and the used space includes the log and garbage.
+        let region_bytes = |id: &StoreId| self.regions.store_counts(*id).region_bytes;
+        let disk_bytes = |id: &StoreId| {
+            let stats = self.health.store(*id).and_then(|known| known.stats.as_ref());
+            stats.map_or(0, |stats| stats.used.min(region_bytes(id)))
+        };
+        let needed: u64 = leaving.iter().map(disk_bytes).sum();
+        let ratio = needed as f64 / leaving.iter().map(region_bytes).sum::<u64>().max(1) as f64;
+
+        // A store can only take the regions of which it has no replica.
+        let all_bytes: u64 =
+            self.stores().map(|id| self.regions.store_counts(id).leader_bytes).sum();
+        let mut room = 0;
+        let mut wanted = 0;
+        for id in remaining.iter().filter(|id| self.health.liveness(**id) != Liveness::Down) {
+            let missing = (all_bytes.saturating_sub(region_bytes(id)) as f64 * ratio) as u64;
+            room += missing.min(self.health.room(*id));
+            wanted += missing;
+        }
+
+        if room >= needed.min(wanted) {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "cannot decommission: about {} MiB would have to move, but the remaining stores have \
+             disk space for {} MiB; add a store or free up disk space first, or force the removal",
+            needed.div_ceil(1 << 20),
+            room >> 20
+        )))
+    }
+
     /// Returns a message that explains why decommissioning an offline store is blocked and how to
     /// unblock it.
     pub(crate) fn decommission_blocker(&self, max_replicas: u32, id: StoreId) -> Option<String> {
@@ -48,7 +87,7 @@ impl ClusterView<'_> {
             return None;
         }
 
-        if let Err(error) = self.check_removal(id) {
+        if let Err(error) = self.check_removal(id, &[]) {
             let Error::NotEnoughStores { replicas, .. } = error else {
                 return Some(error.to_string());
             };

@@ -73,7 +73,14 @@ fn plan_transfer(view: &ClusterView<'_>, id: RegionId) -> Option<Plan> {
         return None;
     }
 
-    let to = view.best_leader(region, region.leader?.store_id)?;
+    // A new leader would send the snapshot again. That is the lesser harm if this leader is sick.
+    let from = region.leader?.store_id;
+    let is_sending = view.operators.get(id).is_some_and(|it| it.is_sending(&view.health));
+    if is_sending && !view.health.is_impaired(from) {
+        return None;
+    }
+
+    let to = view.best_leader(region, from)?;
     let change = Change::TransferLeader { to };
     let plan = Plan { region: id, desc: "evict-leader", cause: Cause::Evict, priority, change };
     view.filter_leader_target(to).is_none().then_some(plan)

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use types::{PeerRole, StoreId, limits, marks::mutant};
+use types::{FeatureLevel, PeerRole, StoreId, limits, marks::mutant};
 
 use super::{fit::Fit, view::ClusterView};
 use crate::{
@@ -45,7 +45,7 @@ pub enum FilterReason {
     Corrupt,
     /// The store's disk is nearly full.
     LowSpace,
-    /// The store has reached `max_snapshot_count`.
+    /// The store is not tinykv's, and has reached `max_snapshot_count`.
     Snapshots,
     /// The store has reached `max_pending_peer_count`.
     Pending,
@@ -91,12 +91,14 @@ impl ClusterView<'_> {
 
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
         let Some(stats) = stats else { return Some(FilterReason::Disconnected) };
-        let receiving = stats.receiving_snapshots.saturating_add(stats.applying_snapshots);
+        let receiving = self
+            .foreign_stats(store)
+            .map(|stats| stats.receiving_snapshots.saturating_add(stats.applying_snapshots));
         let pending = self.regions.store_counts(store).pending;
 
         if self.config.is_low_on_space(stats) {
             Some(FilterReason::LowSpace)
-        } else if receiving >= self.config.max_snapshot_count {
+        } else if receiving >= Some(self.config.max_snapshot_count) {
             Some(FilterReason::Snapshots)
         } else if pending >= self.config.max_pending_peer_count {
             Some(FilterReason::Pending)
@@ -110,6 +112,13 @@ impl ClusterView<'_> {
         } else {
             None
         }
+    }
+
+    /// Returns the statistics of a store that is not tinykv's. Only its snapshot counts limit moves.
+    /// A heartbeat is too old for that purpose, and our stores queue their snapshots themselves.
+    pub(crate) fn foreign_stats(&self, store: StoreId) -> Option<&StoreStats> {
+        let known = self.health.store(store)?;
+        known.stats.as_ref().filter(|_| known.supported_level == FeatureLevel::FIRST)
     }
 
     /// Returns the reason why a peer cannot be moved off `store`, if any. Repairs of peers on down
@@ -184,16 +193,19 @@ impl ClusterView<'_> {
         )
     }
 
-    /// Ranks equally isolated stores for a new peer. Less is better.
+    /// Ranks equally isolated stores for a new peer. Less is better. A move that `can_wait` avoids
+    /// a store that has its share, because the balancer would move the data a second time.
     pub(crate) fn target_rank(
         &self,
         region: &RegionInfo,
         store: StoreId,
         readiness: Readiness,
+        can_wait: bool,
     ) -> impl Ord + use<> {
         let has_spare_room = self.has_spare_room(store, region);
         let has_room = has_spare_room || self.has_room(store, region);
-        (readiness.max(Readiness::Soon), !has_room, !has_spare_room, readiness)
+        let has_share = can_wait && self.load(store).weight >= self.share(store);
+        (readiness.max(Readiness::Soon), !has_room, !has_spare_room, has_share, readiness)
     }
 
     /// Returns whether `store` may get a new peer, which changes the region's fit from `before` to
@@ -230,7 +242,10 @@ impl ClusterView<'_> {
         // An evicted store may hold any peer but the one that a rule wants to lead.
         let strands_leader =
             || after.role(to) == Some(RuleRole::Leader) && self.health.is_evicted(to);
+        // The new peer votes if the old one did. It must not count on a swap with a spare learner.
+        let is_voter = region.voter_stores().any(|store| store == from);
         (after.overlap <= fit.overlap || mutant!("moves_ignore_isolation"))
+            && after.role(to).is_some_and(|role| role.votes() == is_voter)
             && self.can_hold(region, to, fit, &after)
             && !strands_leader()
     }

@@ -149,6 +149,17 @@ impl<'a> Fit<'a> {
         better.find(|&role| self.pinned(store, role).is_some()).unwrap_or(assigned)
     }
 
+    /// Returns the stores whose peers have the best role.
+    pub(crate) fn preferred_leaders(&self) -> Vec<StoreId> {
+        let roles: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| (self.best_role(member.store), member.store))
+            .collect();
+        let best = roles.iter().map(|&(role, _)| role).min();
+        roles.into_iter().filter(|&(role, _)| Some(role) == best).map(|(_, store)| store).collect()
+    }
+
     /// Returns an equally good assignment in which the peer on `store` has `role`, if there is one.
     pub(crate) fn pinned(&self, store: StoreId, role: RuleRole) -> Option<Fit<'a>> {
         let member = self.member(store)?;

@@ -18,7 +18,7 @@ mod step;
 use std::{collections::BTreeMap, time::Duration};
 
 use types::{
-    Bytes, Peer, PeerId, PeerRole, RegionEpoch, RegionId, StoreId,
+    Bytes, KeyRange, Peer, PeerId, PeerRole, RegionEpoch, RegionId, StoreId,
     marks::{mutant, sometimes},
 };
 
@@ -29,6 +29,9 @@ pub use controller::Status;
 pub(crate) use controller::{Class, Operators};
 use step::Precondition;
 pub use step::Step;
+
+/// The reason for which a split or a merge cancels an operator.
+const RANGE_CHANGED: &str = "the region's key range changed";
 
 /// A planned change to one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -238,6 +241,9 @@ pub(crate) struct Operator {
     pub(crate) priority: Priority,
     /// The region epoch when the operator was created.
     initial_epoch: RegionEpoch,
+    /// The region's range and weight at that time.
+    range: KeyRange,
+    pub(crate) weight: i64,
     steps: Vec<Step>,
     finished_steps: usize,
     /// Whether the operator waits for its turn to add peers. Only scatter operators are queued.
@@ -266,12 +272,7 @@ enum Progress {
 }
 
 impl Operator {
-    pub(crate) fn new(
-        plan: &Plan,
-        draft: Draft,
-        initial_epoch: RegionEpoch,
-        now: Duration,
-    ) -> Operator {
+    pub(crate) fn new(plan: &Plan, draft: Draft, info: &RegionInfo, now: Duration) -> Operator {
         let Draft { steps, depends_on } = draft;
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
@@ -282,7 +283,9 @@ impl Operator {
             desc,
             cause,
             priority,
-            initial_epoch,
+            initial_epoch: info.region.epoch,
+            range: info.region.range.clone(),
+            weight: info.weight(),
             steps,
             finished_steps: 0,
             is_queued,
@@ -318,6 +321,32 @@ impl Operator {
             Step::AddLearner { peer } | Step::AddPeer { peer } => Some(peer.store_id),
             _ => None,
         })
+    }
+
+    /// Returns the store that gets the region's data, if the operator balances or repairs.
+    pub(crate) fn target(&self) -> Option<StoreId> {
+        let target = self.steps.iter().find_map(|step| match step {
+            Step::AddLearner { peer }
+            | Step::AddPeer { peer }
+            | Step::PromoteLearner { peer }
+            | Step::EnterJoint { promote: peer, .. } => Some(peer.store_id),
+            _ => None,
+        });
+        target.filter(|_| matches!(self.cause, Cause::Balance | Cause::Hot | Cause::Replica))
+    }
+
+    /// Returns the store that loses its peer.
+    pub(crate) fn source(&self) -> Option<StoreId> {
+        self.steps.iter().find_map(|step| match step {
+            Step::RemovePeer { peer } => Some(peer.store_id),
+            _ => None,
+        })
+    }
+
+    /// Returns whether a leader transfer would probably abort a snapshot that ends soon.
+    pub(crate) fn is_sending(&self, health: &Health<'_>) -> bool {
+        const SOON: Duration = Duration::from_secs(30);
+        health.now < self.started + SOON && self.is_receiving(health)
     }
 
     /// Returns whether the operator waits for a snapshot at a store that is receiving some. Its own
@@ -449,7 +478,7 @@ impl Operator {
         let epoch = region.region.epoch;
         if epoch.version != self.initial_epoch.version {
             sometimes!("an operator is cancelled by a region split");
-            return Err("the region's key range changed");
+            return Err(RANGE_CHANGED);
         }
 
         let finished = self.steps[..self.finished_steps].iter().map(|step| match step {
@@ -486,6 +515,17 @@ impl Operator {
         let weight = region.weight();
         let mut leader = region.leader.map(|leader| leader.store_id);
 
+        // The leader's store sends the snapshot.
+        if self.cause == Cause::Hot {
+            let transferee = match self.steps[..] {
+                [Step::TransferLeader { to, .. }] => Some(to),
+                _ => None,
+            };
+            for store in [leader, self.target().or(transferee)].into_iter().flatten() {
+                loads.entry(store).and_modify(|load| load.hot_moves += 1);
+            }
+        }
+
         for step in &self.steps[self.finished_steps..] {
             match step {
                 Step::AddLearner { peer } | Step::AddPeer { peer } => {
@@ -512,10 +552,12 @@ impl Operator {
                     if let Some(load) = loads.get_mut(from) {
                         load.leaders -= 1;
                         load.heat.read -= heat.read;
+                        load.heat.led -= heat.led;
                     }
                     if let Some(load) = loads.get_mut(to) {
                         load.leaders += 1;
                         load.heat.read += heat.read;
+                        load.heat.led += heat.led;
                     }
                 }
                 Step::PromoteLearner { .. }

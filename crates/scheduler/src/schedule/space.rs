@@ -34,7 +34,9 @@ pub(super) struct Disks {
 
 impl Health<'_> {
     fn disks(&self) -> Disks {
-        let up = || self.up_stores().filter_map(|id| Some((self.disk(id)?.capacity, id)));
+        let up = || {
+            self.up_stores().filter_map(|id| Some((self.disk(id)?.capacity / self.sharers(id), id)))
+        };
         let mut capacities: Vec<(u64, StoreId)> = up().collect();
         capacities.sort_unstable();
 
@@ -57,6 +59,19 @@ impl Health<'_> {
     /// Returns the store's last statistics, if they include its capacity.
     fn disk(&self, id: StoreId) -> Option<&StoreStats> {
         self.store(id)?.stats.as_ref().filter(|stats| stats.capacity >= limits::DISK_RESERVE_BYTES)
+    }
+
+    /// Returns the number of stores on the store's disk. Each of them reports the whole disk.
+    fn sharers(&self, id: StoreId) -> u64 {
+        self.report(id).map_or(1, |report| report.stores_on_disk.max(1).into())
+    }
+
+    /// Returns the bytes that the store can receive before it is low on space.
+    pub(super) fn room(&self, id: StoreId) -> u64 {
+        let Some(stats) = self.disk(id) else { return u64::MAX };
+        let low = ((1.0 - self.config.low_space_ratio) * stats.capacity as f64) as u64;
+        let reserved = low.clamp(FLOOR_MIN, limits::LOW_SPACE_BYTES);
+        stats.available.saturating_sub(reserved) / self.sharers(id)
     }
 
     /// Returns whether the store reaches `low_space_ratio` once it has received `bytes`.
@@ -116,6 +131,18 @@ impl ClusterView<'_> {
         ((self.load(store).weight + bytes) as f64 * scale) as i64
     }
 
+    /// Returns the weight that the store gets if all data spreads evenly over the stores in service.
+    pub(crate) fn share(&self, store: StoreId) -> i64 {
+        let size = |store| 1.0 / self.disks().scales.get(&store).unwrap_or(&1.0);
+        let mean_fill = self.mean_fill.get_or_init(|| {
+            let weight: i64 = self.stores().map(|store| self.load(store).weight).sum();
+            let up = self.health.up_stores();
+            let sizes = up.filter(|&id| self.health.liveness(id) != Liveness::Down).map(size);
+            weight as f64 / sizes.sum::<f64>()
+        });
+        (mean_fill * size(store)) as i64
+    }
+
     fn disks(&self) -> &Disks {
         self.disks.get_or_init(|| self.health.disks())
     }
@@ -123,7 +150,9 @@ impl ClusterView<'_> {
     /// Returns the bytes that the store's last heartbeat lacks, including a replica of `region`.
     fn incoming(&self, store: StoreId, region: &RegionInfo) -> i64 {
         // A peer that was added before the heartbeat may not have received its snapshot yet.
-        self.growth(store).max(0) + self.load(store).receiving + region.weight()
+        let own = self.growth(store).max(0) + self.load(store).receiving;
+        // The other stores on the disk probably receive as much.
+        own.saturating_mul(self.health.sharers(store).cast_signed()) + region.weight()
     }
 
     /// Returns the bytes that the store gains between its last heartbeat and the end of all running

@@ -66,7 +66,7 @@ impl Balancer {
     /// within a tick or two, but a move that copies data holds its slot for hundreds of ticks.
     pub(super) fn moves_per_tick(self, config: &ScheduleConfig) -> usize {
         match self {
-            Balancer::Hot => config.hot_region_schedule_limit,
+            Balancer::Hot => config.hot_region_schedule_limit.saturating_mul(4),
             Balancer::Leader => config.leader_schedule_limit,
             Balancer::Region => (config.region_schedule_limit / 512).max(4),
         }
@@ -236,6 +236,22 @@ impl Schedule {
     pub(super) fn tick_operators(&mut self, cluster: &Cluster, stores: &Stores) {
         let health = stores.health(StoreContext { cluster, config: &self.config, now: self.now });
         self.operators.on_tick(&cluster.regions, &health, self.now);
+        if std::mem::take(&mut self.operators.has_freed_slot) {
+            self.backoffs = Default::default();
+        }
+    }
+
+    /// Makes the balancers run at the next tick, because a store has joined or returned.
+    pub(crate) fn on_new_store(&mut self) {
+        self.backoffs = Default::default();
+        self.operators.progress.expect_moves(self.now);
+    }
+
+    /// Returns whether the balancers have started. A region's size is unknown before its first
+    /// heartbeat, so its stores would appear emptier than they are.
+    pub(crate) fn is_balancing(&self, cluster: &Cluster) -> bool {
+        let regions = &cluster.regions;
+        self.is_prepared && (regions.reported() >= regions.len() || self.prepare_timed_out(cluster))
     }
 
     /// Cancels the region's running operator. Returns whether there was one.
@@ -318,6 +334,7 @@ impl Schedule {
                 && is_enough(regions.reported() as u64, regions.len() as u64)
                 && stores.all().iter().all(store_is_prepared));
         self.is_prepared = is_prepared;
+        self.operators.progress.expect_moves(self.now);
         is_prepared
     }
 }

@@ -49,6 +49,7 @@ pub(crate) struct ClusterView<'a> {
     // The other fields are computed on first use, so that creating a view costs nothing.
     loads: OnceCell<BTreeMap<StoreId, Load>>,
     pub(super) disks: OnceCell<Disks>,
+    pub(super) mean_fill: OnceCell<f64>,
     candidates: OnceCell<Vec<(StoreId, Readiness)>>,
     /// Whether a move can improve the isolation of the regions with a given shape.
     pub(crate) improvable: RefCell<BTreeMap<u64, bool>>,
@@ -81,7 +82,7 @@ pub(crate) struct Load {
     pub(crate) weight: i64,
     /// The number of leaders on the store.
     pub(crate) leaders: i64,
-    /// The read heat of the store's leaders and the write heat of its peers.
+    /// The heat of the store's leaders and peers.
     pub(crate) heat: Heat,
     /// The number of peers being added to the store.
     pub(crate) adding: usize,
@@ -89,6 +90,8 @@ pub(crate) struct Load {
     pub(crate) receiving: i64,
     /// The number of peers being removed from the store.
     pub(crate) removing: usize,
+    /// The number of hot-region operators that take traffic to or from the store.
+    pub(crate) hot_moves: usize,
 }
 
 impl<'a> ClusterView<'a> {
@@ -116,6 +119,7 @@ impl<'a> ClusterView<'a> {
             shared_loads: batch.loads.as_ref(),
             loads: OnceCell::new(),
             disks: OnceCell::new(),
+            mean_fill: OnceCell::new(),
             candidates: OnceCell::new(),
             improvable: RefCell::default(),
         }

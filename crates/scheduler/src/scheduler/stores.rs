@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{FeatureLevel, RegionId, RegistrationState, StoreId, TimeStamp, health::Problem};
 
 use crate::{
-    ClusterConfig, Error, Fault, JoinOutcome, JoinRequest, Now, Record, Response, Result,
-    Scheduler, SplitThresholds, Store, StoreFilter, StoreInfo, StoreState, StoreStats,
+    ClusterConfig, Error, Fault, JoinOutcome, JoinRequest, Now, Rebalancing, Record, Response,
+    Result, Scheduler, SplitThresholds, Store, StoreFilter, StoreInfo, StoreState, StoreStats,
     stores::{AddressClaim, Health, KnownStore, labels::with_assigned_labels},
 };
 
@@ -145,7 +145,9 @@ impl Scheduler {
     /// store is unknown or removed.
     pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
         let id = stats.store_id;
-        self.stores.check_reporting(&self.cluster, id)?;
+        if self.stores.check_reporting(&self.cluster, id)?.stats.is_none() {
+            self.schedule.on_new_store();
+        }
         self.cluster.meters.on_store_heartbeat(&stats, now.monotonic);
 
         let keeps_leaders = self.view().keeps_leaders(id);
@@ -358,7 +360,33 @@ impl Scheduler {
     /// Returns `NotEnoughStores` if too few stores or failure domains remain, and `Invalid` if
     /// those stores cannot meet a placement rule.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
-        self.view().check_removal(id)
+        self.view().check_removal(id, &[])
+    }
+
+    /// Like [`check_removal`](Scheduler::check_removal), for stores that leave together. Also
+    /// checks that their data fits on the remaining disks.
+    ///
+    /// # Errors
+    /// Also returns `StoreNotFound` or `StoreTombstone` if a store is unknown or removed, and
+    /// `Invalid` if the data does not fit.
+    pub fn check_removals(&self, ids: &[StoreId]) -> Result<()> {
+        let view = self.view();
+        for &id in ids {
+            self.stores.check_reporting(&self.cluster, id)?;
+            view.check_removal(id, ids)?;
+        }
+        view.check_space_for_removal(ids)
+    }
+
+    /// Returns the progress of the replicas that are moving, if any.
+    pub fn rebalancing(&self) -> Option<Rebalancing> {
+        self.view().rebalancing()
+    }
+
+    /// Returns whether no store is being decommissioned, and the balancers have recently found
+    /// nothing to move.
+    pub fn is_settled(&self) -> bool {
+        self.schedule.is_balancing(&self.cluster) && self.view().is_settled()
     }
 
     /// Returns a message that explains why decommissioning an offline store is blocked and how to

@@ -15,6 +15,7 @@
 //! decision without changing anything, and `run` advances time with the scheduling loop running.
 
 mod harness;
+mod moves;
 mod notation;
 mod rules;
 mod sick_stores;

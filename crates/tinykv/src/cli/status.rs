@@ -80,6 +80,9 @@ pub(super) struct Status {
     /// The state of encryption at rest, if any node is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     encryption: Option<health::Encryption>,
+    /// The progress of the replicas that are moving, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rebalancing: Option<health::Rebalancing>,
     #[serde(flatten)]
     backups: health::Backups,
     #[serde(skip)]
@@ -214,6 +217,7 @@ impl Status {
             roles_enforced: snapshot.tls.enforce_roles(),
             remedies: problems.iter().map(remedy).collect(),
             encryption: snapshot.faults.encryption.clone(),
+            rebalancing: snapshot.faults.rebalancing,
             backups: snapshot.backups.clone(),
             findings: problems,
         }

@@ -1,17 +1,28 @@
 //! `tinykv stores`: lists, labels and decommissions stores, and evicts their leaders.
 
-use std::io::{self, Write as _};
+use std::{
+    io::{self, Write as _},
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use client::admin::AdminError;
+use health::Faults;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+use types::Code;
 
 use super::{
-    CliError, Global,
+    CliError, Exit, Global,
     data::{block_on, connect},
-    output::{parse_assignment, warn},
+    output::{parse_assignment, parse_duration, warn},
     pd::{self, Method},
     status,
 };
+
+/// The delays between two checks of `stores wait`, and between two of its progress lines.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Arguments for `tinykv stores`.
 #[derive(Debug, Args)]
@@ -28,13 +39,23 @@ pub(super) struct StoresArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Decommission a store: move its replicas to other stores, then remove the store permanently.
+    /// Decommission stores: move their replicas to other stores, then remove them permanently.
     Remove {
-        /// ID of the store to decommission.
-        store: u64,
+        /// IDs of the stores to decommission. Name them together, so that data moves only once.
+        #[arg(required = true, value_name = "STORE", value_delimiter = ',')]
+        stores: Vec<u64>,
         /// Start the decommission even if the remaining stores cannot take over the replicas yet.
         #[arg(long)]
         force: bool,
+    },
+    /// Wait until no replicas are moving, and all decommissions have ended.
+    ///
+    /// Exits with 0 once the scheduler has found nothing to move for ten seconds, and with 8 if
+    /// that has not happened in time. It does not check the cluster's health.
+    Wait {
+        /// Give up after this long [default: no limit].
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        up_to: Option<Duration>,
     },
     /// Cancel the decommission of a store. A completed decommission cannot be cancelled.
     Restore {
@@ -78,13 +99,8 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
             let text = status::Status::new(&snapshot).stores_as(global.output);
             return Ok(io::stdout().lock().write_all(text.as_bytes())?);
         }
-        Some(Action::Remove { store, force }) => {
-            let path = format!("store/{store}{}", if force { "?force=true" } else { "" });
-            let message = format!(
-                "decommissioning store {store}; run `tinykv status` to follow the progress\n"
-            );
-            (Method::Delete, path, message)
-        }
+        Some(Action::Remove { stores, force }) => return block_on(remove(global, &stores, force)),
+        Some(Action::Wait { up_to }) => return block_on(wait(global, up_to)),
         Some(Action::Restore { store }) => {
             let path = format!("store/{store}/state?state=Up");
             (Method::Post(json!({})), path, format!("store {store} is in service\n"))
@@ -110,11 +126,81 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
         }
     };
 
-    block_on(pd::request(global, method, &path)).map_err(|error| {
+    block_on(change(global, method, &path, &message))
+}
+
+/// Sends a request, and prints `message` if it succeeds.
+async fn change(
+    global: &Global,
+    method: Method,
+    path: &str,
+    message: &str,
+) -> Result<(), CliError> {
+    pd::request(global, method, path).await.map_err(|error| {
         error.with_remedy_if_invalid("run `tinykv stores` to list the stores and their IDs")
     })?;
     if !global.quiet {
         io::stderr().lock().write_all(message.as_bytes())?;
     }
     Ok(())
+}
+
+async fn remove(global: &Global, stores: &[u64], is_forced: bool) -> Result<(), CliError> {
+    let with: String = stores[1..].iter().map(|other| format!("&with={other}")).collect();
+    change(global, Method::Delete, &format!("store/{}?force={is_forced}{with}", stores[0]), "")
+        .await?;
+
+    // A scheduler before 0.5.0 ignores `with`.
+    for store in &stores[1..] {
+        let path = format!("store/{store}");
+        let known: Option<Value> = pd::find(global, &path).await?;
+        if known.is_none_or(|known| known["store"]["node_state_name"] == "Serving") {
+            change(global, Method::Delete, &format!("{path}?force={is_forced}"), "").await?;
+        }
+    }
+
+    for store in stores.iter().filter(|_| !global.quiet) {
+        let hint = "run `tinykv status` to follow the progress";
+        writeln!(io::stderr(), "decommissioning store {store}; {hint}")?;
+    }
+    Ok(())
+}
+
+async fn wait(global: &Global, limit: Option<Duration>) -> Result<(), CliError> {
+    let admin = pd::admin(global)?;
+    let started_at = Instant::now();
+    let mut report_at = started_at;
+    let mut has_responded = false;
+
+    loop {
+        let state =
+            match admin.find::<Faults>("/pd/api/v1/faults").await {
+                Ok(Some(Faults { is_settled: Some(true), .. })) => return Ok(()),
+                Ok(Some(Faults { is_settled: Some(false), rebalancing, .. })) => rebalancing
+                    .map_or("the scheduler is looking for data to move".into(), |it| it.describe()),
+                Ok(_) => {
+                    let error =
+                        CliError::new(Code::Unsupported, "the scheduler is too old to wait for");
+                    return Err(
+                        error.with_remedy("upgrade the schedulers, or watch `tinykv operators`")
+                    );
+                }
+                // The scheduler may fail over during a long wait.
+                Err(
+                    error @ (AdminError::Failed(_) | AdminError::Rejected { status: 500.., .. }),
+                ) if has_responded => error.to_string(),
+                Err(error) => return Err(error.into()),
+            };
+        has_responded = true;
+
+        if limit.is_some_and(|limit| started_at.elapsed() >= limit) {
+            writeln!(io::stderr(), "not finished: {state}")?;
+            return Err(CliError::silent(Exit::Unhealthy));
+        }
+        if Instant::now() >= report_at && !global.quiet {
+            report_at += REPORT_INTERVAL;
+            writeln!(io::stderr(), "{state}")?;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }

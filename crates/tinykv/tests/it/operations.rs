@@ -67,6 +67,7 @@ procedures! {
         "Move and split regions manually" => machines::run_operators,
         "Leader eviction" => machines::evict_leaders,
         "Decommission a store" => machines::remove_a_store,
+        "Follow and pace the moves" => machines::follow_moves,
     }
     change_a_setting(ThreeRawStores) {
         "Change a setting" => machines::change_settings,

@@ -120,6 +120,7 @@ pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Op
         bytes_read: report.bytes_read,
         keys_written: report.keys_written,
         keys_read: report.keys_read,
+        disk_reads: report.disk_reads,
         queries_written,
         queries_read,
         interval: duration(report.interval.as_ref()),

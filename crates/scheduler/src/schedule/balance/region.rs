@@ -13,7 +13,8 @@
 //!
 //! Loads are relative to the capacity of the disks, so a disk of twice the size gets twice the data.
 //! In addition, a move must not work against the hot-region balancer or a backlog of merges. The
-//! target must also have room for the region.
+//! target must also have room for the region. While the least loaded store is busy, only stores that
+//! are nearly as empty take its place, because data on any other store would have to move again.
 
 use std::cmp::Reverse;
 
@@ -26,6 +27,7 @@ use crate::{
     cluster::StoreRole,
     schedule::{
         checker::merge,
+        filter::Readiness,
         operator::{Change, Class, Plan},
         view::ClusterView,
     },
@@ -39,7 +41,7 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
             && view.health.liveness(*store) != Liveness::Down
     };
     let mut sources: Vec<StoreId> = view.stores().filter(is_eligible).collect();
-    if sources.len() < 2 {
+    if sources.len() < 2 || view.history.is_spreading_disk_reads(view.health.now) {
         return None;
     }
 
@@ -50,6 +52,14 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     sources.retain(|&source| {
         view.fill(source, -smallest) > fill_min && view.filter_peer_source(source).is_none()
     });
+
+    // The replicas of a leaving store will fill the empty stores.
+    let is_draining = |store| {
+        view.health.state(store) == Some(StoreState::Offline) && view.load(store).removing > 0
+    };
+    if view.stores().any(is_draining) {
+        sources.retain(|&source| view.load(source).weight > view.share(source));
+    }
 
     let roles = [StoreRole::Pending, StoreRole::Learner, StoreRole::Follower, StoreRole::Leader];
     view.budget.search(sources.len() * roles.len(), |index| {
@@ -75,6 +85,8 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
         && view.is_balanceable(region)
         && !view.has_operator(region.region.id)
         && !is_leader_at_snapshot_limit(view, region)
+        // Traffic moves before cold data, which would compete for the same disks.
+        && region.leader.is_some_and(|leader| view.load(leader.store_id).hot_moves == 0)
         && !is_awaiting_merge(view, region);
     if !may_move {
         return None;
@@ -84,13 +96,21 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
     // until the least loaded store happens to miss its heartbeats.
     let margin = margin(region.weight());
     let remaining = view.fill(source, -margin);
-    view.targets()
-        .take_while(|&to| view.fill(to, 0) < remaining)
-        .filter(|&to| {
-            view.fill(to, margin) < remaining && view.can_replace(region, &fit, source, to)
+    let mut targets = (view.candidates().iter().copied())
+        .take_while(|&(to, _)| view.fill(to, 0) < remaining)
+        .filter(|&(to, readiness)| {
+            readiness <= Readiness::Soon
+                && view.fill(to, margin) < remaining
+                && view.can_replace(region, &fit, source, to)
+                && view.has_spare_room(to, region)
+                && keeps_traffic_balanced(view, region, &Change::Replace { from: source, to })
         })
-        .filter(|&to| view.has_spare_room(to, region))
-        .find(|&to| keeps_traffic_balanced(view, region, &Change::Replace { from: source, to }))
+        .peekable();
+
+    let midpoint = view.fill(targets.peek()?.0, 0).midpoint(remaining);
+    let mut targets = targets.take_while(|&(to, _)| view.fill(to, 0) <= midpoint);
+    let is_ready = |to, readiness| readiness == Readiness::Now && view.load(to).hot_moves == 0;
+    targets.find(|&(to, readiness)| is_ready(to, readiness)).map(|(to, _)| to)
 }
 
 /// Returns whether the region is probably waiting for a merge slot. Moving such a region would be
@@ -105,6 +125,6 @@ fn is_awaiting_merge(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
 /// would also have to send a snapshot to the new peer.
 pub(super) fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
-    let stats = view.health.store(leader.store_id).and_then(|known| known.stats.as_ref());
+    let stats = view.foreign_stats(leader.store_id);
     stats.is_some_and(|stats| stats.sending_snapshots >= view.config.max_snapshot_count)
 }

@@ -45,7 +45,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) 
             ))
         });
         let (to, ..) = better.min_by_key(|&(to, readiness, overlap)| {
-            (overlap, view.target_rank(region, to, readiness))
+            (overlap, view.target_rank(region, to, readiness, true))
         })?;
         Some(("move-to-better-location", Change::Replace { from, to }))
     })

@@ -4,7 +4,8 @@
 //! steps are tried in this order:
 //!
 //! 1. If there are too many voters, remove or demote the least useful one.
-//! 2. Remove a learner that no rule needs.
+//! 2. Resume a move that a split or another operator has interrupted, or else remove a learner that
+//!    no rule needs.
 //! 3. Promote a learner that fills a voter's slot.
 //! 4. Fill an empty slot for a voter. If a voter is lost, offline or misplaced, the new voter
 //!    replaces it.
@@ -46,7 +47,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) 
         }
     }
 
-    if let Some(repair) = checker.remove_learner() {
+    if let Some(repair) = checker.resume_move().or_else(|| checker.remove_learner()) {
         return Some(repair);
     }
     if !fit.has_all_voters() {
@@ -124,6 +125,26 @@ impl<'a> Checker<'a> {
         let store = learners.find(|member| member.is_voter == Some(true) && filter(member))?.store;
         has_healthy_voters(self.fit)
             .then_some(("fix-demote-voter", Change::Demote { store, successor: None }))
+    }
+
+    /// Lets the learner of an interrupted move replace a voter, so that its data is not wasted.
+    fn resume_move(&self) -> Option<Repair> {
+        let Checker { view, region, fit } = *self;
+        let to = region.learner_stores().find(|&store| fit.role(store).is_none())?;
+        if !has_healthy_voters(fit) || !view.is_target_soon(to) || view.needs_space(to) {
+            return None;
+        }
+
+        let before = fit.without(to);
+        let is_safe = |&from: &StoreId| {
+            let after = before.moved(from, to);
+            before.role(from).is_some_and(RuleRole::votes)
+                && after.role(to) == before.role(from)
+                && after.keeps_rules_of(&before)
+                && after.overlap <= before.overlap
+        };
+        let from = view.operators.interrupted_sources(&region.region.range, to).find(is_safe)?;
+        Some(("resume-move", Change::Replace { from, to }))
     }
 
     /// Removes an unassigned learner, unless it still stands in for a learner that is not ready.
@@ -230,7 +251,8 @@ impl<'a> Checker<'a> {
         view.budget.charge(2 * best.len());
         let (store, _, after) = best.into_iter().min_by_key(|(store, readiness, after)| {
             let Exchange { violations, is_alive, overlap, .. } = self.exchange(after, *store);
-            (violations, is_alive, overlap, view.target_rank(region, *store, *readiness))
+            let rank = view.target_rank(region, *store, *readiness, !is_urgent);
+            (violations, is_alive, overlap, rank)
         })?;
         Some((store, after))
     }

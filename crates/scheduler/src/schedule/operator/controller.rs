@@ -5,19 +5,22 @@
 //! operator that runs for too long times out, and the checkers repair any intermediate state.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
 use types::{
-    RegionId, StoreId,
+    KeyRange, RegionId, StoreId,
     limits::{OPERATOR_RECORD_TTL, OPERATOR_STEPS_WAITING_MAX},
     marks::{mutant, sometimes},
 };
 
-use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress, step::Step};
+use super::{
+    Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress, RANGE_CHANGED, step::Step,
+};
 use crate::{
-    LogPosition, RegionInfo, ScheduleConfig, cluster::RegionTree, events::Recorder, stores::Health,
+    LogPosition, RegionInfo, ScheduleConfig, cluster::RegionTree, events::Recorder,
+    schedule::progress::Tracker, stores::Health,
 };
 
 /// How often a step is resent to a region leader that has not sent a heartbeat.
@@ -34,6 +37,10 @@ const SCATTERS_MAX: usize = 1024;
 /// The maximum number of concurrent transfers away from evicted stores. A transfer usually ends
 /// within one tick, so about 600 leaders move per second.
 const EVICTIONS_MAX: usize = 64;
+
+/// An interrupted move can be resumed for this long, which allows for a patrol of a million regions.
+const RESUME_TIME: Duration = Duration::from_secs(2 * 60);
+const INTERRUPTED_MAX: usize = 1024;
 
 /// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,8 +89,21 @@ pub(crate) struct Operators {
     /// The keys of `finished`, ordered by end time.
     ends: BTreeSet<(Duration, RegionId)>,
     outbox: Outbox,
+    /// The recent moves that a split or another operator has ended, oldest first.
+    interrupted: VecDeque<Interrupted>,
+    pub(crate) progress: Tracker,
+    /// Whether a move has ended since the last tick, so that a balancer may start the next one.
+    pub(crate) has_freed_slot: bool,
     /// Records all events, so that operator events and other events stay in order.
     pub(crate) recorder: Recorder,
+}
+
+#[derive(Debug)]
+struct Interrupted {
+    range: KeyRange,
+    from: StoreId,
+    to: StoreId,
+    ended_at: Duration,
 }
 
 impl Operators {
@@ -112,7 +132,8 @@ impl Operators {
             Class::MovePeers => config.region_schedule_limit,
             Class::MoveLeaders => config.leader_schedule_limit,
             Class::Merge => config.merge_schedule_limit,
-            Class::Hot => config.hot_region_schedule_limit,
+            // The balancer applies the limit to each store.
+            Class::Hot => return config.hot_region_schedule_limit > 0,
             Class::Evict => EVICTIONS_MAX,
             Class::Scatter => SCATTERS_MAX,
         };
@@ -142,6 +163,16 @@ impl Operators {
                 matches!(step, Some(Step::AddLearner { peer }) if peer.store_id == store);
             was_adding && now.saturating_sub(*end) < LATE_PEER_DELAY
         })
+    }
+
+    /// Returns the sources of the interrupted moves of `range` to store `to`, latest first.
+    pub(crate) fn interrupted_sources(
+        &self,
+        range: &KeyRange,
+        to: StoreId,
+    ) -> impl Iterator<Item = StoreId> {
+        let moves = self.interrupted.iter().rev();
+        moves.filter(move |it| it.to == to && it.range.overlaps(range)).map(|it| it.from)
     }
 
     /// Returns whether an operator with this priority can start, i.e. the region has no operator of
@@ -270,6 +301,8 @@ impl Operators {
             self.ends.pop_first();
             self.finished.remove(&region);
         }
+        self.interrupted.retain(|interrupted| now < interrupted.ended_at + RESUME_TIME);
+        self.progress.tick(self.running.values(), now);
         self.dequeue(health.config, now);
 
         let is_due = |operator: &&Operator| {
@@ -367,6 +400,7 @@ impl Operators {
             self.ends.remove(&(end, region));
         }
         self.ends.insert((now, region));
+        self.on_move_ended(&operator, status, now);
 
         if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
             && partner.partner() == Some(region)
@@ -377,6 +411,24 @@ impl Operators {
             }
             let partner = partner.region;
             self.finish(partner, status, now);
+        }
+    }
+
+    fn on_move_ended(&mut self, operator: &Operator, status: Status, now: Duration) {
+        let Some(to) = operator.target() else { return };
+        if status == Status::Success {
+            self.progress.on_moved(operator);
+            self.has_freed_slot = true;
+        }
+
+        // Any other end means that the move cannot succeed, or that an administrator opposes it.
+        self.interrupted.retain(|it| it.to != to || it.range != operator.range);
+        if let (Status::Replaced | Status::Canceled(RANGE_CHANGED), Some(from)) =
+            (status, operator.source())
+            && self.interrupted.len() < INTERRUPTED_MAX
+        {
+            let range = operator.range.clone();
+            self.interrupted.push_back(Interrupted { range, from, to, ended_at: now });
         }
     }
 }

@@ -17,10 +17,10 @@ use super::{
 };
 
 const MIB: u64 = 1 << 20;
-const REGION_BYTES: u64 = 80 * MIB;
+pub(super) const REGION_BYTES: u64 = 80 * MIB;
 
 /// Creates a cluster with large, fast disks, and one region for each list of peers.
-fn cluster(stores: u64, regions: &[&str]) -> Harness {
+pub(super) fn cluster(stores: u64, regions: &[&str]) -> Harness {
     let mut cluster = Harness::new();
     for id in 1..=stores {
         cluster.put_store(id).unwrap();
@@ -50,7 +50,7 @@ fn three_stores() -> Harness {
 }
 
 impl Harness {
-    fn stats(&mut self, store: u64) -> &mut StoreStats {
+    pub(super) fn stats(&mut self, store: u64) -> &mut StoreStats {
         &mut self.stores.get_mut(&store).unwrap().stats
     }
 
@@ -58,7 +58,7 @@ impl Harness {
         self.stats(store).health.disk_latency = Duration::from_millis(ms);
     }
 
-    fn set_disk(&mut self, store: u64, capacity_mib: u64, available_mib: u64) {
+    pub(super) fn set_disk(&mut self, store: u64, capacity_mib: u64, available_mib: u64) {
         self.stats(store).capacity = capacity_mib * MIB;
         self.stats(store).available = available_mib * MIB;
         self.store_heartbeat(store);
@@ -72,7 +72,7 @@ impl Harness {
 
     /// Runs the cluster. Leaders execute all steps, and replica moves change the stores' free space.
     /// Returns whether any step was sent.
-    fn pass(&mut self, seconds: u64) -> bool {
+    pub(super) fn pass(&mut self, seconds: u64) -> bool {
         let mut was_active = false;
         for _ in 0..seconds {
             let before: Vec<_> = self.stores.keys().map(|&id| (id, self.replicas(id))).collect();
@@ -88,11 +88,11 @@ impl Harness {
         was_active
     }
 
-    fn replicas(&self, store: u64) -> u64 {
+    pub(super) fn replicas(&self, store: u64) -> u64 {
         self.scheduler.get_store(StoreId(store)).unwrap().value.regions.regions
     }
 
-    fn leaders(&self, store: u64) -> u64 {
+    pub(super) fn leaders(&self, store: u64) -> u64 {
         self.scheduler.get_store(StoreId(store)).unwrap().value.regions.leaders
     }
 

@@ -191,6 +191,11 @@ pub(super) fn evict_leaders(section: &Section, site: &mut Site) {
 /// because the cluster would have fewer stores than replicas.
 pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     let remove = section.command("tinykv stores remove");
+    let both = format!("{} {}", site.store_id(4), site.store_id(3));
+    let rejected = site.run_at("shell", &remove.replace('N', &both));
+    assert!(rejected.err.contains("TK3009"), "{rejected:?}");
+    assert!(!site.ok("tinykv stores").contains("decommissioning"));
+
     site.ok(&remove.replace('N', &site.store_id(4)));
     let (_, log) = site.wait_for_exit("store-4");
     assert!(log.contains("TK3004"), "{log}");
@@ -201,6 +206,25 @@ pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     site.wait_until_replicated(3);
     let rejected = site.run_at("shell", &remove.replace('N', &site.store_id(3)));
     assert!(rejected.err.contains("TK3009"), "{rejected:?}");
+}
+
+pub(super) fn follow_moves(section: &Section, site: &mut Site) {
+    let wait = section.command("tinykv stores wait");
+    let store = site.store_id(3);
+
+    // This removal cannot finish.
+    site.ok(&format!("tinykv stores remove --force {store}"));
+    let result = site.run_at("shell", &wait.replace("2h", "1s"));
+    assert!(result.code == 8 && result.err.contains("left to move"), "{result:?}");
+
+    let status = site.run_at("shell", "tinykv status -o json").out;
+    let status: Value = serde_json::from_str(&status).unwrap();
+    assert!(status["rebalancing"]["bytes_left"].as_u64() > Some(0), "{status}");
+    let progress = site.api(&format!("stores/progress?id={store}"));
+    assert_eq!((&progress["action"], &progress["progress"]), (&json!("removing"), &json!(0.0)));
+
+    site.ok(&format!("tinykv stores restore {store}"));
+    site.ok(wait);
 }
 
 pub(super) fn replace_lost_disk(section: &Section, site: &mut Site) {
