@@ -167,6 +167,19 @@ fn idle_stores_are_no_yardstick_for_saturated_ones() {
 }
 
 #[test]
+fn saturated_disk_is_not_slow_but_can_hang() {
+    let mut cluster = three_stores();
+    cluster.set_latency(2, 900);
+    cluster.stats(2).health.is_saturated = true;
+    assert!(!cluster.pass(60));
+    assert_eq!(cluster.faults(2), []);
+
+    cluster.stats(2).health.fsync_age = Duration::from_secs(9);
+    cluster.pass(31);
+    assert_eq!(cluster.faults(2), [Fault::DiskHung, Fault::Evicted]);
+}
+
+#[test]
 fn sites_that_are_all_far_apart_are_not_sick() {
     let mut cluster = three_stores();
     for latencies in [[300, 300, 300], [100, 400, 100], [0, 100, 0]] {
