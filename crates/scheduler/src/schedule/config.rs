@@ -62,7 +62,8 @@ pub struct ScheduleConfig {
     /// Whether slow, stalled and cut-off stores lose their leaders automatically.
     pub enable_evict_slow_store: bool,
     /// How long heartbeats must show a symptom before a store counts as sick. This should exceed
-    /// the heartbeat interval, so that a symptom of all stores is not taken for that of the first.
+    /// the heartbeat interval and the eight seconds over which stores measure round trips, so that a
+    /// symptom of all stores is not taken for that of the first.
     pub sick_store_time: Duration,
     /// How long a store must be well before its first automatic eviction ends.
     pub eviction_probation: Duration,

@@ -434,6 +434,11 @@ impl Options {
             self.store.core.max_message_bytes = 8 << 10;
             self.client_timeout = SECOND;
         }
+        // A store notices a slow network after eight seconds, unless it has just started. A symptom
+        // must outlast that difference, as in production.
+        if fault.kind == Sickness::SlowNetwork && fault.scope == Scope::All {
+            self.schedule.sick_store_time = ScheduleConfig::default().sick_store_time;
+        }
         if fault.is_harmless() {
             self.store.resolve_ticks = 10;
         }
