@@ -7,7 +7,8 @@
 //! snapshots that new replicas need. A region with no surviving replica is recreated empty.
 //!
 //! A replica that has lost its Raft log cannot vote, so it counts as a lost voter. Its data is still
-//! a candidate.
+//! a candidate. Its list of members may be outdated, so a newer one from the scheduler's cache or
+//! from a tombstone must have a quorum too.
 //!
 //! The target of a pending merge is recovered before its source, because the target's log may
 //! commit the merge. Replicas of a region that a merge has absorbed are ignored.
@@ -153,7 +154,7 @@ pub fn plan_regions(
 
     for (id, found) in &planner.regions {
         let mut range = found.newest.range.clone();
-        if !planner.has_lost_quorum(found.newest) {
+        if !planner.needs_recovery(found) {
             plan.healthy += 1;
             let is_affected =
                 found.newest.peers.iter().any(|it| lost_stores.contains(&it.store_id));
@@ -187,6 +188,8 @@ struct SurvivingRegion<'a> {
     /// The newest region metadata among the replicas.
     newest: &'a Region,
     replicas: Vec<(StoreId, &'a Replica)>,
+    /// The newest metadata of the cache and the tombstones, if no replica has caught up with it.
+    successor: Option<Region>,
 }
 
 impl<'a> SurvivingRegion<'a> {
@@ -200,6 +203,33 @@ impl<'a> SurvivingRegion<'a> {
 
     fn integrities(&self) -> impl Iterator<Item = Integrity> {
         self.complete().map(|(_, replica)| integrity(replica))
+    }
+}
+
+/// Sets the `successor` of each region whose members have changed since its newest replica's state.
+fn find_successors(
+    regions: &mut BTreeMap<RegionId, SurvivingRegion<'_>>,
+    survivors: &[Inventory],
+    known: &[Region],
+) {
+    let mut offer = |region: &Region, removed: Option<PeerId>| {
+        let Some(found) = regions.get_mut(&region.id) else { return };
+        // A merge also leaves tombstones, which have a higher version and say nothing about members.
+        let is_comparable = removed.is_none() || region.epoch.version == found.newest.epoch.version;
+        if is_comparable && region.epoch > found.successor.as_ref().unwrap_or(found.newest).epoch {
+            let mut successor = region.clone();
+            successor.peers.retain(|peer| Some(peer.id) != removed);
+            found.successor = Some(successor);
+        }
+    };
+
+    for region in known {
+        offer(region, None);
+    }
+    for replica in survivors.iter().flat_map(|inventory| &inventory.replicas) {
+        if replica.holds == ReplicaContents::Nothing {
+            offer(&replica.region, Some(replica.peer));
+        }
     }
 }
 
@@ -238,7 +268,8 @@ impl<'a> Planner<'a> {
                 inventory.replicas.iter().filter(|found| found.holds != ReplicaContents::Nothing);
             for replica in replicas {
                 let region = &replica.region;
-                let new = || SurvivingRegion { newest: region, replicas: Vec::new() };
+                let new =
+                    || SurvivingRegion { newest: region, replicas: Vec::new(), successor: None };
                 let found = regions.entry(region.id).or_insert_with(new);
                 if found.newest.epoch < region.epoch {
                     found.newest = region;
@@ -247,6 +278,8 @@ impl<'a> Planner<'a> {
                 is_reset.insert(replica.peer, replica.is_reset);
             }
         }
+
+        find_successors(&mut regions, survivors, known);
 
         let survivors = survivors.iter().map(|inventory| inventory.store_id).collect();
         let mut planner =
@@ -278,12 +311,17 @@ impl<'a> Planner<'a> {
 
     /// Returns the sources of the pending merges whose target must be recovered.
     fn sources_of_lost_targets(&self) -> BTreeSet<RegionId> {
-        let lost = self.regions.values().filter(|it| self.has_lost_quorum(it.newest));
+        let lost = self.regions.values().filter(|it| self.needs_recovery(it));
         let replicas = lost.flat_map(|found| {
             let is_member = |peer| found.newest.peers.iter().any(|member| member.id == peer);
             found.replicas.iter().filter(move |(_, replica)| is_member(replica.peer))
         });
         replicas.filter_map(|(_, replica)| Some(replica.absorbing.as_ref()?.id)).collect()
+    }
+
+    fn needs_recovery(&self, found: &SurvivingRegion<'a>) -> bool {
+        self.has_lost_quorum(found.newest)
+            || found.successor.as_ref().is_some_and(|region| self.has_lost_quorum(region))
     }
 
     /// Returns whether the lost stores and logs have cost the region its quorum.
@@ -303,11 +341,9 @@ impl<'a> Planner<'a> {
     /// recovery must wait for. That list is empty if no usable replica survives.
     fn plan_force_leader(&self, found: &SurvivingRegion<'a>) -> Result<ForceLeader, Vec<StoreId>> {
         // Wait for every store that may still have a newer replica. A reset replica may have
-        // forgotten conf changes that the scheduler knows of.
+        // forgotten conf changes.
         let members = &found.newest.peers;
-        let is_newer =
-            |known: &&Region| known.id == found.newest.id && known.epoch > found.newest.epoch;
-        let newer_members = self.known.iter().filter(is_newer).flat_map(|known| &known.peers);
+        let newer_members = found.successor.iter().flat_map(|region| &region.peers);
         let unreachable =
             members.iter().chain(newer_members).map(|peer| peer.store_id).filter(|store| {
                 !self.lost_stores.contains(store) && !self.survivors.contains(store)

@@ -102,6 +102,23 @@ fn reset_replica_waits_for_members_that_it_has_forgotten() {
 }
 
 #[test]
+fn removed_voter_gives_a_stale_replica_no_quorum() {
+    let stale = region(1, ("", ""), (8, 1), "1 2L");
+    let mut learner = store(2, &[(&stale, (6, 6))]);
+    learner.replicas[0].is_reset = true;
+    let plan = |other, known| plan_regions(&lost_stores(&[]), &[other, learner.clone()], known);
+    assert!(plan(store(1, &[(&stale, (6, 9))]), &[]).is_complete());
+
+    // The learner has forgotten that it became the only voter.
+    let cached = [region(1, ("", ""), (10, 1), "2")];
+    assert_eq!(forced_leaders(&plan(store(1, &[]), &cached)), [(1, 2)]);
+
+    let mut removed = store(1, &[(&region(1, ("", ""), (10, 1), "2 1"), (6, 9))]);
+    removed.replicas[0].holds = ReplicaContents::Nothing;
+    assert_eq!(forced_leaders(&plan(removed, &[])), [(1, 2)]);
+}
+
+#[test]
 fn corrupt_replica_is_the_last_resort() {
     let cached = region(1, ("", ""), (5, 1), "1 2 3 4");
     let keys = Some(KeyRange::new("a", "b"));
