@@ -42,7 +42,7 @@ const SHORTAGE: Duration = Duration::from_secs(10);
 
 /// Moves get at least one slot per this many of other work, and repairs per that many. A slot of a
 /// snapshot usually transfers more than that of a request, so their shares of the time are larger.
-const SLOTS_PER_MOVE: u64 = 8;
+const SLOTS_PER_MOVE: u64 = 6;
 const SLOTS_PER_REPAIR: u64 = 3;
 
 /// Requests fill a small disk with a few slots, so one more would be a large share. Background work
@@ -268,9 +268,9 @@ impl State {
         }
         let others = self.requests.in_flight + self.background.in_flight;
         self.snapshots.floor = if now < self.repair_until {
-            (others / SLOTS_PER_REPAIR).max(2)
+            others.div_ceil(SLOTS_PER_REPAIR).max(2)
         } else {
-            others / SLOTS_PER_MOVE
+            others.div_ceil(SLOTS_PER_MOVE)
         };
     }
 
@@ -428,7 +428,7 @@ mod tests {
         }
         assert_eq!(pacer.state.lock().snapshots.depth.slots(), 1);
 
-        assert_eq!(pacer.acquire(Class::Move, u64::MAX).count, 6);
+        assert_eq!(pacer.acquire(Class::Move, u64::MAX).count, 8);
         assert_eq!(pacer.acquire(Class::Repair, u64::MAX).count, 16);
     }
 }
