@@ -150,6 +150,7 @@ pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
         scans(scale),
         cold_reads(scale),
         overwrites(scale),
+        growth(scale),
         etcd(scale),
         overload(scale),
         python(scale),
@@ -203,6 +204,19 @@ fn overwrites(scale: Scale) -> Benchmark {
     let arguments = scale.pick("--seconds 300 --rows 200000", "--seconds 10 --rows 10000").into();
     let tool = Tool::Disk("tests/clients/overwrite_bench.py");
     Benchmark { name: "overwrites", tool, arguments, figures }
+}
+
+fn growth(scale: Scale) -> Benchmark {
+    let rows = [
+        ("Cold reads", "reads"),
+        ("Cold reads, control", "reads_control"),
+        ("Writes", "writes"),
+        ("Writes, control", "writes_control"),
+    ];
+    let columns = [("6 stores", ".6", RATIO), ("12 stores", ".12", RATIO)];
+    let arguments = scale.pick("--seconds 90 --rows 200000", "--seconds 10 --rows 10000").into();
+    let tool = Tool::Disk("tests/clients/growth_bench.py");
+    Benchmark { name: "growth", tool, arguments, figures: grid(&rows, &columns) }
 }
 
 fn etcd(scale: Scale) -> Benchmark {

@@ -25,6 +25,8 @@ const TAIL: &str = "A factor of three, because a tail latency rests on a few req
 const OUTAGE: &str = "50%, because the randomized election timeout dominates an outage.";
 const STEADY: &str =
     "The requirement for writes at the disk's limit, which the sizing page relies on.";
+const GROWTH: &str = "Each doubling must give 1.7 times the reads, and 1.6 times the writes.";
+const CONTROL: &str = "The figure shows the drift of a cluster that does not grow.";
 const PEER: &str = "The figure measures another product.";
 const SURGE: &str = "Successive records differ severalfold, so meeting a floor would be luck.";
 
@@ -85,6 +87,16 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
         ("Transfers between 2 keys: CPU, 1,000 regions", AtMost(1.3), RATIO),
         ("Transfers between 2 keys: Throughput, 1 region", AtLeast(1.8), RATIO),
         ("Transfers between 2 keys: Throughput, 1,000 regions", AtLeast(0.6), RATIO),
+    ]),
+    ("growth", &[
+        ("Cold reads, control: 12 stores", Report, CONTROL),
+        ("Cold reads, control: 6 stores", Report, CONTROL),
+        ("Cold reads: 12 stores", AtLeast(2.8), GROWTH),
+        ("Cold reads: 6 stores", AtLeast(1.7), GROWTH),
+        ("Writes, control: 12 stores", Report, CONTROL),
+        ("Writes, control: 6 stores", Report, CONTROL),
+        ("Writes: 12 stores", AtLeast(2.5), GROWTH),
+        ("Writes: 6 stores", AtLeast(1.6), GROWTH),
     ]),
     ("idle", &[
         ("First read after `kill -9` of all stores", AtMost(3.2), SPEED),

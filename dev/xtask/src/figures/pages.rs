@@ -2,7 +2,7 @@
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
 //! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`],
-//! and `floors` for their floors.
+//! `floors` for their floors, and `growth-chart` for a bar chart of the benchmark `growth`.
 
 use std::{fs, path::Path};
 
@@ -51,6 +51,7 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
         let table = match names {
             "headlines" => headlines(results)?,
             "floors" => headline_floors()?,
+            "growth-chart" => growth_chart(results)?,
             _ => table(names, results)?,
         };
         text += &format!("{START}{names} -->\n\n{table}\n{END}{tail}");
@@ -97,6 +98,26 @@ fn headlines(results: &Results) -> anyhow::Result<String> {
         }
     }
     Ok(table)
+}
+
+fn growth_chart(results: &Results) -> anyhow::Result<String> {
+    const BLOCKS_PER_UNIT: f64 = 8.0;
+    let line = |row: &str, stores: &str, ratio: f64| {
+        let bar = "█".repeat((ratio * BLOCKS_PER_UNIT).round() as usize);
+        format!("{row:<10} {stores:>9}  {bar} {ratio:.1}×\n")
+    };
+
+    let mut chart = "```text\n".to_owned();
+    let figures = find("growth")?.figures;
+    for row in figures.chunk_by(|a, b| a.row == b.row).filter(|it| !it[0].row.ends_with("control"))
+    {
+        chart += &line(row[0].row, "3 stores", 1.0);
+        for figure in row {
+            let ratio = results.get("growth")?.value(figure)?;
+            chart += &line("", figure.column.unwrap_or_default(), ratio);
+        }
+    }
+    Ok(chart + "```\n")
 }
 
 fn headline_floors() -> anyhow::Result<String> {
