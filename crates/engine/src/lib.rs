@@ -101,7 +101,7 @@ pub const VERSION_BYTES: usize = 8;
 const TOMBSTONES_MAX: usize = 1024;
 
 /// A range with at most this many keys and bytes is deleted key by key. A range deletion would
-/// empty the row cache, and add a slice or a range tombstone to the backing engine.
+/// make the row cache check its rows, and add a slice or a range tombstone to the backing engine.
 const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
 const SMALL_RANGE_BYTES: usize = 1 << 20;
 

@@ -230,7 +230,7 @@ impl MemoryEngine {
                     self.shared.rows.write(*cf, key, writer.number, Some(value))
                 }
                 Op::Delete(cf, key) => self.shared.rows.write(*cf, key, writer.number, None),
-                Op::DeleteRange(..) => self.shared.rows.clear(writer.number),
+                Op::DeleteRange(_, range) => self.shared.rows.purge(range, writer.number),
             }
         }
 

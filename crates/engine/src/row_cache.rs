@@ -15,6 +15,10 @@
 //! updated rows and read from the engine. A value read from snapshot `p` is cached only if no batch
 //! after `p` has written a key in the same set.
 //!
+//! A range deletion or an ingestion *purges* its range. The other rows stay, because each move of a
+//! replica would otherwise empty the caches of two stores. A search of all sets would block the
+//! writer, so each set applies the recent purges when it is next used.
+//!
 //! For [`ColumnFamily::Write`], the cache holds only the newest version of each key
 //! ([`Snapshot::newest`](crate::Snapshot::newest)). The version is stored at the start of the row's
 //! value instead of in the row's key. A version may reference a user value in
@@ -25,14 +29,18 @@
 use std::{
     borrow::Cow,
     cmp::Ordering,
-    sync::{Mutex, MutexGuard},
+    collections::VecDeque,
+    sync::{
+        Mutex, MutexGuard, RwLock,
+        atomic::{self, AtomicU64},
+    },
 };
 
 use bytes::Buf;
-use types::Bytes;
+use types::{Bytes, KeyRange};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{CacheLoan, ColumnFamily, Result, VERSION_BYTES};
+use crate::{CacheLoan, ColumnFamily, Result, VERSION_BYTES, batch::owned};
 
 /// The maximum total size of the rows in one set of the set-associative cache.
 const SET_BYTES: usize = 8 << 10;
@@ -51,6 +59,10 @@ const ROW_OVERHEAD: usize = size_of::<Row>() + 16;
 /// The cache takes back lent memory in this many steps.
 const LOAN_STEPS: usize = 64;
 
+/// The number of remembered purges. It also bounds the work of applying them: a set drops all its
+/// rows if they would need more comparisons.
+const PURGES_MAX: usize = 1024;
+
 /// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
@@ -66,6 +78,10 @@ pub(crate) struct RowCache {
     loan: Option<CacheLoan>,
     /// The sum of the peak sizes of the sets. A full cache no longer updates it.
     peak_bytes: Mutex<usize>,
+    /// The latest purged ranges with the sequence numbers of their writes, newest first.
+    purges: RwLock<VecDeque<(KeyRange, u64)>>,
+    /// The number of purges so far. It changes only under the write lock of `purges`.
+    purge_count: AtomicU64,
 }
 
 /// A cache set that is aligned to two CPU cache lines. CPUs fetch cache lines in pairs, so this
@@ -81,13 +97,15 @@ struct Set {
     tags: [u16; WAYS],
     rows: Vec<Row>,
     bytes: usize,
-    peak_bytes: usize,
+    peak_bytes: u32,
     /// The hand of the CLOCK eviction algorithm: the index in `rows` at which the last eviction
     /// scan stopped.
-    hand: usize,
+    hand: u32,
     /// The sequence number of the last batch that wrote a key that hashes to this set. Values read
     /// from older snapshots may be stale, and are not inserted.
     last_write: u64,
+    /// The number of purges that this set has applied.
+    purge_count: u64,
 }
 
 /// A cache entry. It holds the value of a key, or records that the key does not exist.
@@ -133,11 +151,12 @@ impl RowCache {
 
     /// Takes back lent memory if `set` has grown.
     fn reclaim(&self, set: &mut Set) {
-        let Some(loan) = self.loan.as_ref().filter(|_| set.bytes > set.peak_bytes) else { return };
+        let growth = set.bytes.saturating_sub(set.peak_bytes as usize);
+        let Some(loan) = self.loan.as_ref().filter(|_| growth > 0) else { return };
         let mut total = self.peak_bytes.lock().expect("row cache lock poisoned");
         let lent = self.spare_bytes(*total);
-        *total += set.bytes - set.peak_bytes;
-        set.peak_bytes = set.bytes;
+        *total += growth;
+        set.peak_bytes = set.bytes as u32;
 
         let spare = self.spare_bytes(*total);
         if spare < lent {
@@ -305,14 +324,34 @@ impl RowCache {
         self.reclaim(&mut set);
     }
 
-    /// Empties the cache after a write whose keys are unknown, such as a bulk load. `number` is the
-    /// sequence number of that write. Must be called before any snapshot that includes the write is
-    /// published.
-    pub(crate) fn clear(&self, number: u64) {
-        for set in &self.sets {
-            let mut set = lock(set);
-            *set = Set { last_write: number, peak_bytes: set.peak_bytes, ..Set::default() };
+    /// Drops the rows in `range` of all column families, after a write whose keys are unknown.
+    /// `number` is the sequence number of that write. Must be called before any snapshot that
+    /// includes the write is published.
+    pub(crate) fn purge(&self, range: &KeyRange, number: u64) {
+        let mut purges = self.purges.write().expect("row cache lock poisoned");
+        purges.push_front((KeyRange::new(owned(&range.start), owned(&range.end)), number));
+        purges.truncate(PURGES_MAX);
+        self.purge_count.fetch_add(1, atomic::Ordering::Release);
+    }
+
+    /// Applies the purges that `set` has missed.
+    #[cold]
+    fn apply_purges(&self, set: &mut Set) {
+        let purges = self.purges.read().expect("row cache lock poisoned");
+        let count = self.purge_count.load(atomic::Ordering::Acquire);
+        let missed = (count - set.purge_count) as usize;
+        let (_, number) = purges.front().expect("a counted purge should be listed");
+        let drops_all = missed * set.rows.len() > PURGES_MAX;
+
+        for i in (0..set.rows.len()).rev() {
+            let row = &set.rows[i];
+            let is_purged = || purges.range(..missed).any(|(range, _)| row.touches(range));
+            if drops_all || is_purged() {
+                set.remove(i);
+            }
         }
+        set.last_write = set.last_write.max(*number);
+        set.purge_count = count;
     }
 
     /// Returns the memory used by the cached rows.
@@ -320,8 +359,14 @@ impl RowCache {
         self.sets.iter().map(|set| lock(set).bytes as u64).sum()
     }
 
+    /// Locks the set of `key`, and brings it up to date. Also returns the key's hash tag.
     fn set(&self, cf: ColumnFamily, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
-        self.locate(cf, key).map(|(slot, tag)| (lock(slot), tag))
+        let (slot, tag) = self.locate(cf, key)?;
+        let mut set = lock(slot);
+        if set.purge_count < self.purge_count.load(atomic::Ordering::Acquire) {
+            self.apply_purges(&mut set);
+        }
+        Some((set, tag))
     }
 
     /// Returns the cache set that `key` hashes to, and the key's 16-bit hash tag. Returns `None` if
@@ -401,9 +446,9 @@ impl Set {
     /// passes, and evicts the first row whose flag is already clear.
     fn evict(&mut self) {
         loop {
-            self.hand = if self.hand + 1 < self.rows.len() { self.hand + 1 } else { 0 };
-            if !std::mem::take(&mut self.rows[self.hand].used) {
-                return self.remove(self.hand);
+            self.hand = (self.hand + 1) % self.rows.len() as u32;
+            if !std::mem::take(&mut self.rows[self.hand as usize].used) {
+                return self.remove(self.hand as usize);
             }
         }
     }
@@ -465,6 +510,11 @@ impl Row {
 
     fn referenced_len(&self) -> usize {
         self.referenced_len.map_or(0, usize::from)
+    }
+
+    /// Returns true if `range` may contain the row's key, with or without a version after it.
+    fn touches(&self, range: &KeyRange) -> bool {
+        range.contains(self.key()) || range.start.starts_with(self.key())
     }
 
     fn matches(&self, cf: ColumnFamily, key: &[u8]) -> bool {
@@ -533,6 +583,31 @@ mod tests {
         assert_eq!(cache.get(CF, b"k", 7), None);
         cache.fill(CF, b"k", 7, Some(b"new"));
         assert_eq!(cache.get(CF, b"k", 7), some("new"));
+    }
+
+    #[test]
+    fn purge_drops_only_the_rows_in_its_range() {
+        let cache = RowCache::new(1 << 20);
+        for key in [b"a", b"b", b"c"] {
+            cache.fill(CF, key, 1, Some(b"v"));
+        }
+        cache.fill_newest(b"k", 1, Some(&(50, Bytes::from("v"))));
+
+        cache.purge(&KeyRange::new("b", "c"), 2);
+        cache.fill(CF, b"b", 1, Some(b"stale"));
+        assert_eq!(
+            [b"a", b"b", b"c"].map(|key| cache.get(CF, key, 2)),
+            [some("v"), None, some("v")]
+        );
+
+        cache.purge(&KeyRange::new("k\0", "l"), 3);
+        assert_eq!(cache.newest(b"k", 3), None, "the range may contain the newest version");
+
+        cache.purge(&KeyRange::new("a", "b"), 4);
+        for number in 5..5 + PURGES_MAX as u64 {
+            cache.purge(&KeyRange::new("x", "y"), number);
+        }
+        assert_eq!(cache.get(CF, b"a", 100), None, "a forgotten purge must still apply");
     }
 
     #[test]
@@ -638,6 +713,13 @@ mod tests {
             for _ in 0..3000 {
                 let key = rng.range(0..100) as u8;
                 match rng.range(0..10) {
+                    0 if rng.chance(0.2) => {
+                        number += 1;
+                        cache.purge(&KeyRange::new(vec![key], vec![key + 5]), number);
+                        for key in key..key + 5 {
+                            history.entry(key).or_default().push((number, None));
+                        }
+                    }
                     0..3 => {
                         number += 1;
                         let value = rng.chance(0.8).then(|| vec![key; rng.range(0..1800) as usize]);

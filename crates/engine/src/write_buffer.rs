@@ -431,7 +431,7 @@ impl Core {
         writer.has_deletions = true;
         writer.postponements = 0;
         if cf != LOCK_CF {
-            self.rows.clear(writer.number);
+            self.rows.purge(range, writer.number);
         }
     }
 
@@ -510,7 +510,7 @@ impl Core {
         // Drain the buffer first, because an older buffered deletion would hide a loaded pair.
         self.wait_for_space(|| self.drain())?;
         self.engine.load(cf, pairs)?;
-        self.reload_backing(&mut *self.lock_keys()?, &[cf])
+        self.reload_backing(&mut *self.lock_keys()?, &[(cf, KeyRange::all())])
     }
 
     /// Replaces `ranges` with a stage of the backing engine.
@@ -521,7 +521,7 @@ impl Core {
         self.freeze(&mut lock_keys)?;
         self.write_frozen(&mut lock_keys)?;
         self.engine.ingest(name, ranges)?;
-        self.reload_backing(&mut lock_keys, &ColumnFamily::ALL)
+        self.reload_backing(&mut lock_keys, ranges)
     }
 
     /// Takes a new snapshot of the backing engine and drops the old one, so that the backing engine
@@ -531,12 +531,16 @@ impl Core {
     }
 
     /// Replaces the write buffer's snapshot of the backing engine, and publishes the result.
-    /// `changed` lists the column families that were written without a drain. The drain lock keeps
-    /// an older snapshot from overwriting a newer one.
-    fn reload_backing(&self, lock_keys: &mut LockKeys, changed: &[ColumnFamily]) -> Result<()> {
+    /// `changed` lists the ranges that were written without a drain. The drain lock keeps an older
+    /// snapshot from overwriting a newer one.
+    fn reload_backing(
+        &self,
+        lock_keys: &mut LockKeys,
+        changed: &[(ColumnFamily, KeyRange)],
+    ) -> Result<()> {
         unless_disk_full(self.write_frozen(lock_keys).map(drop))?;
         let snapshot = self.engine.snapshot()?;
-        if changed.contains(&LOCK_CF) || !lock_keys.is_enabled() {
+        if changed.iter().any(|(cf, _)| *cf == LOCK_CF) || !lock_keys.is_enabled() {
             *lock_keys = LockKeys::build(&*snapshot)?;
         }
 
@@ -545,7 +549,9 @@ impl Core {
         if !changed.is_empty() {
             writer.generation += 1;
             writer.number += 1;
-            self.rows.clear(writer.number);
+            for (_, range) in changed.iter().filter(|(cf, _)| holds_values(*cf)) {
+                self.rows.purge(range, writer.number);
+            }
             self.last_written.store(writer.number, Ordering::Release);
         }
         self.publish(&writer);
