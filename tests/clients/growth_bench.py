@@ -11,14 +11,13 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import List
+from typing import Callable, List, NamedTuple
 
 from cluster import Cluster, Node, free_address
 from disk_bench import Tinykv
 from slow_disk import SlowDisk
 
 STORES = [3, 6, 12]
-CLIENTS_PER_STORE = 24
 PERIOD_SECONDS = 10
 
 # The latency in seconds, the IOPS and the bytes per second of each disk.
@@ -28,8 +27,22 @@ DISK = (0.001, 200, 4e6)
 SETTINGS = ["memory.limit=96MiB", "coprocessor.region-split-size=2MiB", "gc.life-time=30s"]
 SETTINGS += ["schedule.max-merge-region-size=0"]
 
-# The workload of `tinykv bench`, and the length of a phase relative to `--seconds`.
-WORKLOADS = {"reads": ("txn-mixed --read-percent 100", 1), "writes": ("txn-write", 2)}
+
+class Workload(NamedTuple):
+    arguments: str
+    clients: Callable[[int], int]
+    length: int
+    rows_divisor: int
+
+
+# Writers wait for the write limit, so 12 stores need no more of them than 3. They gain only once
+# the data has moved, so their phases are longer than `--seconds`, and they use a part of `--rows`.
+WORKLOADS = {
+    "writes": Workload("txn-write", lambda stores: 96, length=2, rows_divisor=4),
+    "reads": Workload(
+        "txn-mixed --read-percent 100", lambda stores: 24 * stores, length=1, rows_divisor=1
+    ),
+}
 
 
 class Growth:
@@ -63,7 +76,7 @@ class Growth:
 
     def run(self, name: str, periods: int) -> List[float]:
         """Returns the throughput in the last third of each phase."""
-        workload, factor = WORKLOADS[name]
+        workload = WORKLOADS[name]
         levels = []
         with contextlib.ExitStack() as stack:
             for disk in self.disks:
@@ -75,10 +88,10 @@ class Growth:
 
             for count in STORES:
                 self.grow(count)
-                clients = CLIENTS_PER_STORE * len(self.cluster.stores)
+                clients = workload.clients(len(self.cluster.stores))
                 rates = [
-                    self.tinykv.rate(workload, clients, PERIOD_SECONDS)
-                    for _ in range(factor * periods)
+                    self.tinykv.rate(workload.arguments, clients, PERIOD_SECONDS)
+                    for _ in range(workload.length * periods)
                 ]
                 print(f"{name}, {len(self.cluster.stores)} stores:", *map(round, rates), flush=True)
                 levels.append(statistics.fmean(rates[2 * len(rates) // 3 :]))
@@ -93,12 +106,13 @@ def main() -> None:
     args = parser.parse_args()
 
     figures = {}
-    for name in WORKLOADS:
+    for name, workload in WORKLOADS.items():
+        rows = args.rows // workload.rows_divisor
         with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads:
             # The control has no disks to grow on.
             clusters = {
-                name: Growth(args.tinykv, STORES[-1], args.rows, stack),
-                f"{name}_control": Growth(args.tinykv, STORES[0], args.rows, stack),
+                name: Growth(args.tinykv, STORES[-1], rows, stack),
+                f"{name}_control": Growth(args.tinykv, STORES[0], rows, stack),
             }
             periods = args.seconds // PERIOD_SECONDS
             runs = {key: threads.submit(it.run, name, periods) for key, it in clusters.items()}

@@ -31,7 +31,7 @@ class DelayedFile(mfusepy.Operations):
         self.seconds_per_request = multiprocessing.RawValue("d")
         self.seconds_per_byte = multiprocessing.RawValue("d")
         self.free_at = 0.0
-        self.lock = threading.Lock()
+        self.mutex = threading.Lock()
         self.mounted = multiprocessing.Event()
 
     def init_with_config(self, conn_info: Any, config_3: Any) -> None:
@@ -51,7 +51,7 @@ class DelayedFile(mfusepy.Operations):
 
     def wait(self, size: int) -> None:
         busy = max(self.seconds_per_request.value, size * self.seconds_per_byte.value)
-        with self.lock:
+        with self.mutex:
             now = time.monotonic()
             start = max(now, self.free_at)
             self.free_at = start + busy
