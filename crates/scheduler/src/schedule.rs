@@ -267,6 +267,9 @@ impl Coordinator<'_> {
         if plan.cause == Cause::Hot {
             let reads_disk = self.cluster.meters.traffic(plan.region).reads_disk();
             self.cluster.history.on_hot_move(plan.region, reads_disk, now);
+            if !matches!(plan.change, Change::TransferLeader { .. }) {
+                self.cluster.history.on_hot_replica_move(now);
+            }
         }
         self.state.start_operators(started, self.cluster, self.stores);
         true

@@ -21,7 +21,7 @@ const HOT_SETTLE: Duration = Duration::from_secs(2 * 60);
 /// The effect of a hot move is known after this long, which covers the move and two measurements.
 const EFFECT_TIME: Duration = Duration::from_secs(40);
 
-/// An endless series of hot moves holds up other data for at most this long.
+/// An endless series of hot moves holds up other data, or suspends the rests, for at most this long.
 const SPREADING_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The number of evicted regions to remember. Each split adds one, and a gap lasts only seconds.
@@ -42,6 +42,8 @@ pub(crate) struct History {
     last_hot_move: Option<Duration>,
     /// The first and the last move in the latest series of those that spread disk reads.
     disk_moves: Option<(Duration, Duration)>,
+    /// The time at which a store last joined, and the last hot move of a replica that followed.
+    growth: Option<(Duration, Duration)>,
     /// Regions whose eviction left a gap in the region tree, oldest first.
     evicted: VecDeque<Evicted>,
     next_prune: Duration,
@@ -86,6 +88,23 @@ impl History {
         self.disk_moves.is_some_and(is_recent)
     }
 
+    /// Returns whether load may still be on its way to a new store.
+    fn is_growing(&self, now: Duration) -> bool {
+        let is_recent = |(joined, last)| now < last + HOT_SETTLE && now < joined + SPREADING_MAX;
+        self.growth.is_some_and(is_recent)
+    }
+
+    pub(crate) fn on_new_store(&mut self, now: Duration) {
+        self.growth = Some((now, now));
+    }
+
+    /// Records that a hot move includes a replica.
+    pub(crate) fn on_hot_replica_move(&mut self, now: Duration) {
+        if self.is_growing(now) {
+            self.growth = self.growth.map(|(joined, _)| (joined, now));
+        }
+    }
+
     pub(crate) fn on_hot_move(&mut self, region: RegionId, reads_disk: bool, now: Duration) {
         if reads_disk {
             let series = self.disk_moves.filter(|(_, last)| now < *last + EFFECT_TIME);
@@ -99,10 +118,11 @@ impl History {
         }
     }
 
-    /// Returns whether all balancers must leave the region alone.
+    /// Returns whether all balancers must leave the region alone. No region rests while the cluster
+    /// grows, because the load that made an operator add stores has just moved most leaders.
     pub(crate) fn is_resting(&self, region: RegionId, now: Duration) -> bool {
         let start = self.hot_moves.get(&region).map(|first| *first + HOT_SETTLE);
-        start.is_some_and(|start| now >= start && now < start + HOT_REST)
+        start.is_some_and(|start| now >= start && now < start + HOT_REST) && !self.is_growing(now)
     }
 
     pub(crate) fn on_tick(&mut self, config: &ScheduleConfig, now: Duration) {
@@ -171,6 +191,21 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_store_suspends_the_rests_while_replicas_move() {
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        let mut history = History::default();
+        history.on_hot_move(RegionId(1), false, minutes(0));
+        assert!(history.is_resting(RegionId(1), minutes(3)));
+
+        history.on_new_store(minutes(3));
+        history.on_hot_replica_move(minutes(4));
+        assert!(!history.is_resting(RegionId(1), minutes(5)));
+
+        history.on_hot_replica_move(minutes(6));
+        assert!(history.is_resting(RegionId(1), minutes(7)), "the growth had ended");
+    }
 
     #[test]
     fn spreading_of_disk_reads_ends_even_if_the_moves_do_not() {

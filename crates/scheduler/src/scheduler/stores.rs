@@ -147,6 +147,7 @@ impl Scheduler {
         let id = stats.store_id;
         if self.stores.check_reporting(&self.cluster, id)?.stats.is_none() {
             self.schedule.on_new_store();
+            self.cluster.history.on_new_store(now.monotonic);
         }
         self.cluster.meters.on_store_heartbeat(&stats, now.monotonic);
 
