@@ -16,7 +16,7 @@ test("the example prints what the manual shows", async (t) => {
   await cluster.start("store", []);
   const [scheduler] = cluster.schedulers();
 
-  const manual = readFileSync(new URL("docs/clients/node.md", ROOT), "utf8");
+  const manual = readFileSync(new URL("docs/clients/http.md", ROOT), "utf8");
   const [, script, expected] = /\$ node (\S+) \S+\n([^`]+)/.exec(manual);
   const options = { cwd: ROOT, encoding: "utf8", timeout: 60_000 };
   assert.equal(execFileSync(process.execPath, [script, scheduler], options), expected);

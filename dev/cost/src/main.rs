@@ -2,7 +2,7 @@
 //!
 //! The stores run their production code on virtual time, so two runs do the same work. The figures
 //! include Raft heartbeats and the flush of the written data. They exclude the kernel, HTTP/2, the
-//! scheduler and compactions. See docs/internals/performance.md.
+//! scheduler and compactions. See docs/reference/benchmarks.md.
 #![forbid(unsafe_code)]
 
 mod client;

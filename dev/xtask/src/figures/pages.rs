@@ -15,8 +15,7 @@ use super::{
     results::{Record, Results},
 };
 
-pub(super) const PAGES: [&str; 3] =
-    ["README.md", "docs/reference/benchmarks.md", "docs/internals/performance.md"];
+pub(super) const PAGES: [&str; 2] = ["README.md", "docs/reference/benchmarks.md"];
 
 const START: &str = "<!-- figures: ";
 const END: &str = "<!-- end of figures -->";
