@@ -61,7 +61,7 @@ procedures! {
         "Find what slows an application" => status::inspect_application,
     }
     manage_keyspaces(Keyspaces) {
-        "Manage keyspaces" => machines::keyspaces,
+        "Keyspaces" => machines::keyspaces,
     }
     move_regions_and_decommission_a_store(ThreeRawStores) {
         "Move and split regions manually" => machines::run_operators,

@@ -9,6 +9,9 @@ use std::{
 /// tests.
 const PAGES: &str = "../../docs/operating";
 
+/// The only page outside [`PAGES`] with an operator's commands, which are those for keyspaces.
+const API_MODES: &str = "../../docs/concepts/api-modes.md";
+
 /// A section of the manual, from one second-level heading to the next.
 pub(super) struct Section {
     pub(super) title: String,
@@ -56,6 +59,7 @@ impl Section {
 /// Returns the sections of all pages.
 pub(super) fn read() -> Vec<Section> {
     let pages = fs::read_dir(PAGES).unwrap().map(|entry| entry.unwrap().path());
+    let pages = pages.chain([API_MODES.into()]);
     pages.flat_map(|page| sections(&fs::read_to_string(page).unwrap())).collect()
 }
 
