@@ -1,51 +1,23 @@
 //! The exercises of docs/course. Each one removes the body of a function in a copy of the sources.
 
+mod exercises;
+
 use std::{
     fs,
+    ops::Range,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
 use clap::{Args, builder::PossibleValuesParser};
 
+use self::exercises::{EXERCISES, Exercise, Mistake};
 use crate::{
     git::git,
     programs::{self, BUILD_TIMEOUT},
-    run::{Executed, stream, stream_all, tests_passed, with_timeout},
+    run::{Executed, cargo, stream, stream_all, tests_passed, with_timeout},
 };
-
-struct Exercise {
-    name: &'static str,
-    /// The target of `make` whose tests need the function.
-    target: &'static str,
-    file: &'static str,
-    function: &'static str,
-}
-
-const EXERCISES: [Exercise; 8] = [
-    exercise("get", "project1", "crates/storage/src/read.rs", "get"),
-    exercise("scan", "project1", "crates/storage/src/read.rs", "for_each_pair"),
-    exercise("vote", "project2a", "crates/raft/src/election.rs", "on_vote"),
-    exercise("commit-index", "project2a", "crates/raft/src/replication.rs", "advance_commit"),
-    exercise("split", "project3b", "crates/raftstore/src/admin/split.rs", "split_regions"),
-    exercise("balance", "project3c", "crates/scheduler/src/schedule/balance/region.rs", "target"),
-    exercise(
-        "prewrite",
-        "project4",
-        "crates/txn/src/commands/prewrite/classic.rs",
-        "prewrite_optimistic",
-    ),
-    exercise("commit", "project4", "crates/txn/src/commands/actions.rs", "record_commit"),
-];
-
-const fn exercise(
-    name: &'static str,
-    target: &'static str,
-    file: &'static str,
-    function: &'static str,
-) -> Exercise {
-    Exercise { name, target, file, function }
-}
 
 /// Arguments of `cargo xtask exercise`.
 #[derive(Debug, Args)]
@@ -60,6 +32,12 @@ pub(crate) struct ExerciseArgs {
 /// The file that marks a scratch copy. It lists the exercises that were started there.
 const MARKER: &str = ".exercises";
 
+/// The environment variable that selects an answer in the suite's copy of the sources.
+const ANSWER: &str = "TINYKV_ANSWER";
+
+/// The time limit for tests that are already built. A mistake must not make them hang.
+const TEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
 /// Runs `cargo xtask exercise`.
 pub(crate) fn run(root: &Path, args: &ExerciseArgs) -> anyhow::Result<()> {
     let exercise = EXERCISES.iter().find(|it| it.name == args.name).context("unknown exercise")?;
@@ -70,18 +48,22 @@ pub(crate) fn run(root: &Path, args: &ExerciseArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the `make` commands of the lessons, which must pass. Then checks that each exercise
-/// compiles, and that its tests fail in the missing function.
+/// Runs the `make` commands of the lessons, which must pass. Then checks that the tests of each
+/// exercise reject a missing body and each mistake, and that the exercises compile.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("tinykv");
     copy_sources(root, &dir)?;
+    for exercise in &EXERCISES {
+        exercise.replace_body(&dir, |body| exercise.all_answers(body))?;
+    }
 
     // In the checkout's own target directory, an exercise could pass for a current build.
     let target_dir = programs::target_dir(root)?.join("course");
-    let make = |target: &str| {
-        let mut make = with_timeout(BUILD_TIMEOUT, "make");
-        make.current_dir(&dir).env("CARGO_TARGET_DIR", &target_dir).arg(target);
+    let make = |target: &str, limit| {
+        let mut make = with_timeout(limit, "make");
+        make.current_dir(&dir).env("CARGO_TARGET_DIR", &target_dir).env("RUST_BACKTRACE", "0");
+        make.arg(target);
         make
     };
 
@@ -89,20 +71,36 @@ pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
     for project in 1..=4 {
         let page = fs::read_to_string(root.join(format!("docs/course/project{project}.md")))?;
         for target in page.lines().filter_map(|line| line.strip_prefix("make ")) {
-            let passed = tests_passed(&stream(&mut make(target))?)?;
+            let passed = tests_passed(&stream(&mut make(target, BUILD_TIMEOUT))?)?;
             ensure!(passed > 0, "make {target} ran no test");
             total += passed;
         }
     }
 
-    for exercise @ Exercise { name, target, file, .. } in &EXERCISES {
-        exercise.start(root, &dir)?;
-        let (output, status) = stream_all(&mut make(target))?;
-        let has_panicked = output.contains(&format!("not yet implemented: exercise {name}"));
-        ensure!(!status.success() && has_panicked, "no test of {target} fails in exercise {name}");
-        fs::write(dir.join(file), fs::read(root.join(file))?)?;
+    for Exercise { name, target, mistakes, .. } in &EXERCISES {
+        let must_fail = |answer: &str, message: String| {
+            let (output, status) = stream_all(make(target, TEST_TIMEOUT).env(ANSWER, answer))?;
+            let is_reported = !status.success() && output.contains(&message);
+            ensure!(is_reported, "make {target} does not fail with \"{message}\" for {answer}");
+            Ok(())
+        };
+        must_fail(name, format!("not yet implemented: exercise {name}"))?;
+        for (at, Mistake { rule, .. }) in mistakes.iter().enumerate() {
+            must_fail(&format!("{name}/{at}"), format!("violated rule: {rule}"))?;
+        }
     }
-    Ok(Executed::new(total, format!("tests of the course, and {} exercises", EXERCISES.len())))
+
+    let mut check = cargo(&dir, BUILD_TIMEOUT);
+    check.env("CARGO_TARGET_DIR", &target_dir).arg("check");
+    for exercise in &EXERCISES {
+        exercise.start(root, &dir)?;
+        check.args(["-p", exercise.file.split('/').nth(1).unwrap_or_default()]);
+    }
+    stream(&mut check)?;
+
+    let mistakes: usize = EXERCISES.iter().map(|exercise| exercise.mistakes.len()).sum();
+    let exercises = EXERCISES.len();
+    Ok(Executed::new(total, format!("tests, and {mistakes} mistakes in {exercises} exercises")))
 }
 
 impl Exercise {
@@ -120,24 +118,54 @@ impl Exercise {
             dir.display()
         );
 
-        let file = dir.join(self.file);
-        let source = self.remove_body(&fs::read_to_string(&file)?);
-        let missing = || format!("cannot find `fn {}` in {}", self.function, file.display());
-        fs::write(&file, source.with_context(missing)?)?;
+        self.replace_body(dir, |_| Ok(self.todo()))?;
         Ok(fs::write(marker, format!("{started}{}\n", self.name))?)
     }
 
-    /// Relies on rustfmt, which puts the closing brace at the indentation of the signature.
-    fn remove_body(&self, source: &str) -> Option<String> {
-        let signature = format!("fn {}(", self.function);
-        let lines: Vec<_> = source.lines().collect();
-        let first = lines.iter().position(|line| line.contains(&signature))?;
-        let indent = " ".repeat(lines[first].len() - lines[first].trim_start().len());
+    fn todo(&self) -> String {
+        format!("todo!(\"exercise {}\")", self.name)
+    }
 
-        let open = (first..lines.len()).find(|&at| lines[at].ends_with('{'))?;
-        let close = (open..lines.len()).find(|&at| lines[at] == format!("{indent}}}"))?;
-        let body = format!("{indent}    todo!(\"exercise {}\")", self.name);
-        Some([&lines[..=open], &[&body], &lines[close..], &[""]].concat().join("\n"))
+    /// Returns a body that selects the original, `todo!` or a mistake at run time, so that one build
+    /// serves all checks.
+    fn all_answers(&self, body: &str) -> anyhow::Result<String> {
+        let name = self.name;
+        let mut arms = format!("Ok(\"{name}\") => {},\n", self.todo());
+        for (at, Mistake { from, to, .. }) in self.mistakes.iter().enumerate() {
+            let count = body.matches(from).count();
+            ensure!(count == 1, "the mistake {name}/{at} matches {count} places: {from}");
+            arms += &format!("Ok(\"{name}/{at}\") => {{ {} }}\n", body.replace(from, to));
+        }
+
+        let answer = format!("std::env::var(\"{ANSWER}\").as_deref()");
+        Ok(format!("#![allow(unused)]\nmatch {answer} {{\n{arms}_ => {{ {body} }} }}"))
+    }
+
+    /// Replaces the function's body in the scratch copy `dir` with the result of `edit`.
+    fn replace_body(
+        &self,
+        dir: &Path,
+        edit: impl FnOnce(&str) -> anyhow::Result<String>,
+    ) -> anyhow::Result<()> {
+        let file = dir.join(self.file);
+        let mut source = fs::read_to_string(&file)?;
+        let missing = || format!("cannot find `fn {}` in {}", self.function, file.display());
+        let body = self.find_body(&source).with_context(missing)?;
+        let edited = edit(&source[body.clone()])?;
+        source.replace_range(body, &edited);
+        Ok(fs::write(file, source)?)
+    }
+
+    /// Relies on rustfmt, which puts the closing brace at the indentation of the signature.
+    fn find_body(&self, source: &str) -> Option<Range<usize>> {
+        let find = |opening| source.find(&format!("fn {}{opening}", self.function));
+        let signature = find('(').or_else(|| find('<'))?;
+        let line = source[..signature].rsplit('\n').next()?;
+        let indent = &line[..line.len() - line.trim_start().len()];
+
+        let open = signature + source[signature..].find("{\n")? + 1;
+        let end = open + source[open..].find(&format!("\n{indent}}}\n"))?;
+        Some(end - source[open..end].trim_start().len()..end)
     }
 }
 
@@ -162,6 +190,15 @@ fn copy_sources(root: &Path, dir: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_mistake_applies_to_the_source() {
+        for exercise in &EXERCISES {
+            assert!(exercise.mistakes.len() >= 3, "{} has too few mistakes", exercise.name);
+            let source = fs::read_to_string(crate::root().join(exercise.file)).unwrap();
+            exercise.all_answers(&source[exercise.find_body(&source).unwrap()]).unwrap();
+        }
+    }
 
     #[test]
     fn each_exercise_has_a_lesson_and_never_overwrites_work() {

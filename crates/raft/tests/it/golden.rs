@@ -63,6 +63,18 @@ fn scripts() {
     }
 }
 
+/// Runs the scripts of a course exercise. A failure prints the diff of the trace, and then the rule
+/// that the script's first comment states.
+pub(crate) fn check_rules(names: &[&str]) {
+    for name in names {
+        let path = format!("tests/golden/{name}.txt");
+        let text = std::fs::read_to_string(&path).unwrap();
+        let rule = Vec::from_iter(text.lines().map_while(|line| line.strip_prefix("# "))).join(" ");
+        let run = || goldenscript::run(&mut Script::default(), &path).unwrap();
+        assert!(std::panic::catch_unwind(run).is_ok(), "violated rule: {rule}\nscript: {path}");
+    }
+}
+
 type Fallible<T> = Result<T, Box<dyn StdError>>;
 
 #[derive(Default)]
@@ -70,6 +82,15 @@ struct Script {
     group: Group,
     delayed: Vec<raft::Message>,
     make_config: Option<Box<dyn Fn(u64) -> Config>>,
+}
+
+impl Drop for Script {
+    /// Prints the trace of a command that has panicked, for example on a violated invariant.
+    fn drop(&mut self) {
+        for event in &self.group.events {
+            println!("{}", render::event(event));
+        }
+    }
 }
 
 /// Accessors for the arguments of a script command.

@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 
 use raft::{MemStorage, Message, MessageBody, RoleKind, testing::course::CourseNode};
 
-use crate::course::*;
+use crate::{course::*, golden::check_rules};
 
 /// Puts a node into the state that a test case starts from.
 type Prepare = fn(&mut CourseNode);
@@ -427,6 +427,16 @@ mod project2aa {
             let r = network.node(id);
             assert_eq!((r.role(), r.node.term()), (role, 4), "node {id}");
         }
+    }
+
+    #[test]
+    fn rules_of_vote() {
+        check_rules(&[
+            "election/one_vote_per_term",
+            "election/repeated_vote_request_is_granted",
+            "election/longer_log_with_older_term_loses",
+            "election/only_a_granted_vote_resets_the_timeout",
+        ]);
     }
 }
 
@@ -1015,6 +1025,15 @@ mod project2ab {
             r.propose(b"somedata").unwrap();
         });
         assert_eq!(network.node(1).progress(2).unwrap().1, 6);
+    }
+
+    #[test]
+    fn rules_of_commit_index() {
+        check_rules(&[
+            "replication/commit_needs_a_majority_but_not_all",
+            "replication/leader_counts_itself_when_durable",
+            "replication/old_term_is_not_committed_by_counting",
+        ]);
     }
 }
 

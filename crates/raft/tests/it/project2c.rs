@@ -12,7 +12,7 @@ use raft::{
     testing::course::{CourseNode, Network},
 };
 
-use crate::course::*;
+use crate::{course::*, golden::check_rules};
 
 /// Returns a snapshot at index 11 and term 11, the values that the course uses.
 fn snapshot(members: &[u64]) -> Snapshot {
@@ -134,4 +134,14 @@ fn test_raw_node_restart_from_snapshot_2c() {
     r.node.persisted(ready.number);
     r.node.applied(3);
     assert!(!r.node.has_ready());
+}
+
+#[test]
+fn rules_of_snapshot() {
+    check_rules(&[
+        "snapshot/snapshot_replaces_compacted_entries",
+        "snapshot/snapshot_replaces_config",
+        "snapshot/late_snapshot_keeps_the_log",
+        "snapshot/old_snapshot_undoes_nothing",
+    ]);
 }

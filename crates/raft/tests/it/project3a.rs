@@ -16,7 +16,7 @@ use raft::{
     testing::course::{CourseNode, Network},
 };
 
-use crate::course::*;
+use crate::{course::*, golden::check_rules};
 
 fn add(id: u64) -> ConfChange {
     ConfChange::single(ConfChangeKind::AddVoter, id)
@@ -238,4 +238,15 @@ fn test_raw_node_propose_add_duplicate_node_3a() {
     let log = r.log();
     let last: Vec<_> = log[log.len() - 3..].iter().map(|entry| entry.data.clone()).collect();
     assert_eq!(last, [add(1), add(1), add(2)].map(|change| change.encode()));
+}
+
+#[test]
+fn rules_of_transfer() {
+    check_rules(&[
+        "transfer/to_lagging_follower",
+        "transfer/timeout_now_waits_for_the_whole_log",
+        "transfer/writes_continue_until_transferee_is_chosen",
+        "transfer/lost_timeout_now_is_resent",
+        "read/transfer_ends_lease",
+    ]);
 }

@@ -318,6 +318,16 @@ impl Course {
     }
 }
 
+/// Compares a trace with the one that `rule` demands.
+#[track_caller]
+pub(crate) fn check_rule(rule: &str, actual: &[String], expected: &[&str]) {
+    let (actual, expected) = (actual.join("\n  "), expected.join("\n  "));
+    assert!(
+        actual == expected,
+        "violated rule: {rule}\nexpected:\n  {expected}\nactual:\n  {actual}"
+    );
+}
+
 /// Returns the metadata of a voter with the given store and peer ID.
 pub(crate) fn voter(store: u64, peer: u64) -> Peer {
     Peer { id: PeerId(peer), store_id: StoreId(store), role: PeerRole::Voter }

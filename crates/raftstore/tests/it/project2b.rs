@@ -4,7 +4,11 @@
 //! time, with the same 50 ms tick. Set `COURSE_FROM` and `COURSE_SEEDS` to choose the first seed
 //! and the number of seeds. The `course` module lists the other differences.
 
-use crate::course::{Course, Settings, generic::GenericTest};
+use crate::course::{Course, SECOND, Settings, check_rule, generic::GenericTest};
+use raftstore::{
+    store::{RequestKind, Token},
+    testing::Outcome,
+};
 use types::StoreId;
 
 #[test]
@@ -95,4 +99,48 @@ fn test_persist_partition_2b() {
 fn test_persist_partition_unreliable_2b() {
     let network = GenericTest { unreliable: true, partitions: true, ..GenericTest::NONE };
     GenericTest { clients: 5, crash: true, ..network }.run();
+}
+
+#[test]
+fn rules_of_respond() {
+    let mut course = Course::new(1, 3, Settings::default());
+    course.advance(SECOND);
+    let (leader, region) = (course.leader(""), course.region(""));
+    let put = |course: &mut Course, key| (key, course.cluster.put(leader, &region, key, "1"));
+
+    // The second entry is still uncommitted when the first one is applied.
+    let first = put(&mut course, "a");
+    course.advance(10);
+    let puts = [first, put(&mut course, "b")];
+    let rule = "A write gets the result of its own entry.";
+    check_rule(rule, &responses(&mut course, &puts), &["put a → ok", "put b → ok"]);
+
+    // The next leader writes its empty entry and `x` at the indexes of these puts.
+    course.cluster.isolated.insert(leader);
+    let puts = [put(&mut course, "c"), put(&mut course, "d")];
+    course.wait("another store leads", |course| course.leader("") != leader);
+    course.must_put("x", "1");
+    course.cluster.isolated.clear();
+    let rule = "A write fails with NotLeader if an entry of another term has replaced it.";
+    let expected = ["put c → not leader of region 1", "put d → not leader of region 1"];
+    check_rule(rule, &responses(&mut course, &puts), &expected);
+
+    let leader = course.leader("");
+    let children = vec![course.cluster.split_child(&region, "m")];
+    course.cluster.request(leader, &region, RequestKind::Split { children });
+    let puts = [("z", course.cluster.put(leader, &region, "z", "1"))];
+    let rule = "A write that follows a split in the log fails with EpochNotMatch.";
+    check_rule(rule, &responses(&mut course, &puts), &["put z → region epoch does not match"]);
+}
+
+/// Waits for the responses to the puts of the given keys, and formats them.
+fn responses(course: &mut Course, puts: &[(&str, Token)]) -> Vec<String> {
+    course.advance(SECOND);
+    let line = |(key, token): &(&str, Token)| match course.cluster.outcomes.get(token) {
+        Some(Outcome::Written(_)) => format!("put {key} → ok"),
+        Some(Outcome::Error(error)) => format!("put {key} → {error}"),
+        Some(other) => format!("put {key} → {other:?}"),
+        None => format!("put {key} → no response"),
+    };
+    puts.iter().map(line).collect()
 }

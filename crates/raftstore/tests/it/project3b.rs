@@ -4,9 +4,9 @@
 //! so that a stale message cannot reach a new peer. These tests therefore use a fresh ID when they
 //! add a peer back to a store.
 
-use crate::course::{Course, SECOND, Settings, bytes, generic::GenericTest};
-use raftstore::testing::Outcome;
-use types::RegionError;
+use crate::course::{Course, SECOND, Settings, bytes, check_rule, generic::GenericTest};
+use raftstore::{SplitChild, store::RequestKind, testing::Outcome};
+use types::{Bytes, PeerId, Region, RegionError, RegionId, key};
 
 const LIMIT: Option<u64> = Some(100);
 
@@ -188,4 +188,44 @@ fn test_split_conf_change_snapshot_unreliable_recover_3b() {
 fn test_split_conf_change_snapshot_unreliable_recover_concurrent_partition_3b() {
     let test = GenericTest { clients: 5, unreliable: true, crash: true, ..SPLIT };
     GenericTest { partitions: true, confchange: true, maxraftlog: LIMIT, ..test }.run();
+}
+
+#[test]
+fn rules_of_split() {
+    let mut course = Course::new(1, 1, Settings::default());
+    // The rules below explain a wrong split better than the store's invariants do.
+    course.cluster.checks_invariants = false;
+    let (leader, parent) = (course.leader(""), course.region(""));
+    let child = |start, id| SplitChild {
+        start: bytes(start),
+        region_id: RegionId(id),
+        peer_ids: vec![PeerId(10 * id + 1)],
+    };
+    let split = RequestKind::Split { children: vec![child("g", 2), child("p", 3)] };
+    let outcome = course.request_once(|cluster| cluster.request(leader, &parent, split));
+    let Outcome::Changed(regions) = outcome else { panic!("the split failed: {outcome:?}") };
+
+    let trace = |detail: &dyn Fn(&Region) -> String| {
+        Vec::from_iter(regions.iter().map(|it| format!("region {} {}", it.id, detail(it))))
+    };
+    let bound = |bound: &Bytes, open: &str| {
+        if bound.is_empty() { open.to_owned() } else { key::display(bound) }
+    };
+    check_rule(
+        "The regions cover the parent's range, without a gap or an overlap.",
+        &trace(&|it| format!("[{}, {})", bound(&it.range.start, "-∞"), bound(&it.range.end, "+∞"))),
+        &["region 1 [-∞, g)", "region 2 [g, p)", "region 3 [p, +∞)"],
+    );
+    check_rule(
+        "The version of all regions rises by the number of children, and conf_ver stays.",
+        &trace(&|it| it.epoch.to_string()),
+        &["region 1 1/3", "region 2 1/3", "region 3 1/3"],
+    );
+    check_rule(
+        "A child has new peers on the parent's stores.",
+        &trace(&|it| {
+            it.peers.iter().map(|peer| format!("{}@{}", peer.id, peer.store_id)).collect()
+        }),
+        &["region 1 1@1", "region 2 21@1", "region 3 31@1"],
+    );
 }

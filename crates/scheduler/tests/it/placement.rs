@@ -774,3 +774,15 @@ fn golden_scripts() {
         goldenscript::run(&mut Harness::new(), &path).unwrap();
     }
 }
+
+/// Runs the scripts of a course exercise. A failure prints the diff of the trace, and then the rule
+/// that the script's first comment states.
+pub(crate) fn check_rules(names: &[&str]) {
+    for name in names {
+        let path = format!("tests/golden/placement/{name}.txt");
+        let text = fs::read_to_string(&path).unwrap();
+        let rule = Vec::from_iter(text.lines().map_while(|line| line.strip_prefix("# "))).join(" ");
+        let run = || goldenscript::run(&mut Harness::new(), &path).unwrap();
+        assert!(std::panic::catch_unwind(run).is_ok(), "violated rule: {rule}\nscript: {path}");
+    }
+}

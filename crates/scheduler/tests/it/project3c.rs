@@ -29,6 +29,8 @@ use types::{
     ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
 };
 
+use crate::placement::check_rules;
+
 const MIB: u64 = 1 << 20;
 
 /// Returns a bootstrapped cluster with `n` stores and no regions.
@@ -678,4 +680,15 @@ fn test_replace_pending_region_3c() {
         assert_eq!(operator.as_ref().unwrap().region, RegionId(3));
         check_transfer_peer(operator, 1, 4);
     }
+}
+
+#[test]
+fn rules_of_balance() {
+    check_rules(&[
+        "balance_region/peers_move_to_the_least_loaded_store",
+        "balance_region/difference_must_exceed_the_threshold",
+        "balance_region/only_healthy_regions_move",
+        "balance_region/eligible_stores",
+        "location/balancing_preserves_isolation",
+    ]);
 }

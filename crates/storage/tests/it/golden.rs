@@ -59,6 +59,18 @@ fn scripts() {
     }
 }
 
+/// Runs the scripts of a course exercise. A failure prints the diff of the trace, and then the rule
+/// that the script's first comment states.
+pub(crate) fn check_rules(names: &[&str]) {
+    for name in names {
+        let path = format!("tests/it/golden/raw/{name}.txt");
+        let text = std::fs::read_to_string(&path).unwrap();
+        let rule = Vec::from_iter(text.lines().map_while(|line| line.strip_prefix("# "))).join(" ");
+        let run = || goldenscript::run(&mut Script::default(), &path).unwrap();
+        assert!(std::panic::catch_unwind(run).is_ok(), "violated rule: {rule}\nscript: {path}");
+    }
+}
+
 type Fallible<T> = std::result::Result<T, Box<dyn StdError>>;
 
 #[derive(Default)]

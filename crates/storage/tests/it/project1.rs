@@ -7,7 +7,10 @@ use engine::{Engine, Kind, MemoryEngine, Options};
 use storage::{KvPair, RawScan, Result, StorageOptions};
 use types::{ApiMode, Bytes, RequestContext};
 
-use crate::support::{Store, bytes, pair};
+use crate::{
+    golden::check_rules,
+    support::{Store, bytes, pair},
+};
 
 /// Runs a test once per engine, on an empty store.
 fn on_each_engine(test: impl Fn(&RawServer)) {
@@ -149,4 +152,14 @@ fn test_iter_with_raw_delete_1() {
         assert_eq!(before.raw_get(&server.ctx, "default", b"3").unwrap(), Some(bytes("233")));
         assert_eq!(server.get("default", "3").unwrap(), None);
     });
+}
+
+#[test]
+fn rules_of_get() {
+    check_rules(&["put_get", "column_families", "ttl", "empty_value", "region_errors"]);
+}
+
+#[test]
+fn rules_of_scan() {
+    check_rules(&["scan_forward", "scan_reverse", "scan_key_only_and_limits", "ttl"]);
 }

@@ -34,7 +34,7 @@
 //! | `… deferred`, `apply` | `deferred` runs a command but leaves its changes pending, as if in the Raft log; `apply` applies them |
 
 mod arguments;
-mod format;
+pub(crate) mod format;
 
 use std::{num::NonZeroU64, path::Path};
 
@@ -86,6 +86,18 @@ fn run(script: &Path) {
     // Print the path, so that it appears above the diff if the script fails.
     println!("{}", script.display());
     goldenscript::run(&mut Script::default(), script).unwrap();
+}
+
+/// Runs the scripts of a course exercise. A failure prints the diff of the trace, and then the rule
+/// that the script's first comment states.
+pub(crate) fn check_rules(names: &[&str]) {
+    for name in names {
+        let path = format!("tests/golden/{name}.txt");
+        let text = std::fs::read_to_string(&path).unwrap();
+        let rule = Vec::from_iter(text.lines().map_while(|line| line.strip_prefix("# "))).join(" ");
+        let run = || goldenscript::run(&mut Script::default(), &path).unwrap();
+        assert!(std::panic::catch_unwind(run).is_ok(), "violated rule: {rule}\nscript: {path}");
+    }
 }
 
 #[derive(Default)]

@@ -5,7 +5,10 @@
 use txn::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use types::{Bytes, Cf, Modify, TimeStamp};
 
-use crate::support::{Store, bytes, ts};
+use crate::{
+    golden::check_rules,
+    support::{Store, bytes, ts},
+};
 
 const KEY: [u8; 2] = [16, 240];
 
@@ -212,4 +215,9 @@ fn test_most_recent_write_4a() {
     );
     let delete = Write::new(WriteKind::Delete, ts(50));
     assert_eq!(newest(&store_with_deleted_key(), &KEY), Some((ts(52), delete)));
+}
+
+#[test]
+fn rules_of_version() {
+    check_rules(&["read/versions", "read/rollback_is_skipped"]);
 }

@@ -14,7 +14,10 @@ use txn::{
 };
 use types::TimeStamp;
 
-use crate::support::{Store, bytes, key_error, list, mutation, prewrite, put, put_record, ts};
+use crate::{
+    golden::check_rules,
+    support::{Store, bytes, key_error, list, mutation, prewrite, put, put_record, ts},
+};
 
 fn commit(store: &mut Store, start_ts: u64, commit_ts: u64, keys: &[&[u8]]) -> Result<(), Error> {
     let start_ts = ts(start_ts);
@@ -125,7 +128,7 @@ fn test_empty_prewrite_4b() {
     let mut store = Store::new();
     store.must_prewrite(&prewrite(100, vec![]));
     assert_eq!(store.len(ColumnFamily::Default), 0);
-    assert_eq!(store.all(), []);
+    assert_eq!(store.records(), [""; 0]);
 }
 
 /// A prewrite of one key writes a lock that holds the value. Ports TinyKV's `TestSinglePrewrite4B`.
@@ -207,7 +210,7 @@ fn test_prewrite_overwrite_4b() {
     let mut store = Store::new();
     store.must_prewrite(&prewrite(100, vec![put([3], [42]), put([3], [45])]));
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([45])));
-    assert_eq!(store.all().len(), 1);
+    assert_eq!(store.records().len(), 1);
 }
 
 /// A prewrite of several mutations writes one lock per distinct key. Ports TinyKV's
@@ -237,7 +240,7 @@ fn test_prewrite_multiple_4b() {
 fn test_empty_commit_4b() {
     let mut store = Store::new();
     commit(&mut store, 0, 0, &[]).unwrap();
-    assert_eq!(store.all(), []);
+    assert_eq!(store.records(), [""; 0]);
 }
 
 /// A commit replaces the key's lock with a write record. Ports TinyKV's `TestSingleCommit4B`.
@@ -249,7 +252,7 @@ fn test_single_commit_4b() {
     assert_eq!(store.write([3], 110), Some(Write::new(WriteKind::Put, ts(100))));
     assert_eq!(store.lock([3]), None);
     assert_eq!(store.value([3], 100), Some(bytes([42])));
-    assert_eq!(store.all().len(), 2);
+    assert_eq!(store.records().len(), 2);
 }
 
 /// A commit adds a new version and keeps the older version readable. Ports TinyKV's
@@ -282,14 +285,14 @@ fn test_commit_multiple_keys_4b() {
     store.put_committed([1], 70, 74, [54]);
     store.put_committed([3], 60, 65, [55]);
 
-    let before: Vec<_> = store.all();
+    let before: Vec<_> = store.records();
     commit(&mut store, 100, 120, &[&[3], &[7], &[8]]).unwrap();
     for key in [3, 7, 8] {
         assert_eq!(store.lock([key]), None);
         assert_eq!(store.write([key], 120), Some(Write::new(WriteKind::Put, ts(100))));
     }
 
-    let after = store.all();
+    let after = store.records();
     let removed: Vec<_> = before.iter().filter(|pair| !after.contains(pair)).collect();
     assert_eq!(removed.len(), 3, "only the three locks should be removed: {removed:?}");
     assert_eq!(after.len(), before.len());
@@ -311,9 +314,9 @@ fn test_recommit_key_4b() {
 fn test_commit_conflict_rollback_4b() {
     let mut store = Store::new();
     store.put_write([3], 110, &Write::rollback(ts(100), false));
-    let before = store.all();
+    let before = store.records();
     key_error(commit(&mut store, 100, 110, &[&[3]]));
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A commit fails if another transaction holds the key's lock. Ports TinyKV's
@@ -322,11 +325,11 @@ fn test_commit_conflict_rollback_4b() {
 fn test_commit_conflict_race_4b() {
     let mut store = Store::new();
     store.put_prewritten([3], 90, [110]);
-    let before = store.all();
+    let before = store.records();
     let error = key_error(commit(&mut store, 100, 110, &[&[3]]));
     // Clients receive this as a `retryable` error.
     assert_eq!(error, KeyError::TxnLockNotFound { start_ts: ts(100), key: bytes([3]) });
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A repeated commit succeeds and changes nothing. Ports TinyKV's `TestCommitConflictRepeat4B`.
@@ -334,9 +337,9 @@ fn test_commit_conflict_race_4b() {
 fn test_commit_conflict_repeat_4b() {
     let mut store = Store::new();
     store.put_committed([3], 100, 110, [42]);
-    let before = store.all();
+    let before = store.records();
     commit(&mut store, 100, 110, &[&[3]]).unwrap();
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A commit of a key that was never prewritten succeeds only with `missing_is_success`. Ports
@@ -345,7 +348,7 @@ fn test_commit_conflict_repeat_4b() {
 fn test_commit_missing_prewrite_4b() {
     let mut store = Store::new();
     commit(&mut store, 100, 110, &[&[3]]).unwrap();
-    assert_eq!(store.all(), []);
+    assert_eq!(store.records(), [""; 0]);
     let keys = list([[3]]);
     let start_ts = ts(100);
     let commit_ts = ts(110);
@@ -365,4 +368,21 @@ fn committed_short_and_long_values_are_readable() {
     assert_eq!(store.value([4], 100), Some(bytes(vec![7; 256])));
     assert_eq!(store.must_get([3], 110), Some(bytes([42])));
     assert_eq!(store.must_get([4], 110), Some(bytes(vec![7; 256])));
+}
+
+#[test]
+fn rules_of_prewrite() {
+    check_rules(&[
+        "prewrite/locks",
+        "anomaly/lost_update",
+        "anomaly/dirty_write",
+        "prewrite/newer_lock",
+        "prewrite/retry",
+        "prewrite/insert",
+    ]);
+}
+
+#[test]
+fn rules_of_commit() {
+    check_rules(&["commit/records", "commit/commit_ts_too_low"]);
 }

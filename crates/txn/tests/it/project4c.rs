@@ -10,7 +10,10 @@ use txn::{
 };
 use types::{KeyRange, TimeStamp};
 
-use crate::support::{Store, bytes, key_error, list, ms, ts};
+use crate::{
+    golden::check_rules,
+    support::{Store, bytes, key_error, list, ms, ts},
+};
 
 fn rollback(store: &mut Store, start_ts: u64, keys: &[u8]) -> Result<(), Error> {
     let keys = list(keys.iter().map(|key| [*key]));
@@ -47,7 +50,7 @@ fn resolve(store: &mut Store, start_ts: u64, commit_ts: u64) {
 fn test_empty_rollback_4c() {
     let mut store = Store::new();
     rollback(&mut store, 0, &[]).unwrap();
-    assert_eq!(store.all(), []);
+    assert_eq!(store.records(), [""; 0]);
 }
 
 /// A rollback removes the lock and the value, and writes a rollback record. Ports TinyKV's
@@ -59,7 +62,7 @@ fn test_rollback_4c() {
     rollback(&mut store, 100, &[3]).unwrap();
     assert_eq!((store.value([3], 100), store.lock([3])), (None, None));
     assert_eq!(store.write([3], 100), Some(Write::rollback(ts(100), false)));
-    assert_eq!(store.all().len(), 1);
+    assert_eq!(store.records().len(), 1);
 }
 
 /// A rollback that lists a key twice writes one record per distinct key. Ports TinyKV's
@@ -73,7 +76,7 @@ fn test_rollback_duplicate_keys_4c() {
     for key in [3, 15] {
         assert_eq!(store.write([key], 100), Some(Write::rollback(ts(100), false)));
     }
-    assert_eq!(store.all().len(), 2);
+    assert_eq!(store.records().len(), 2);
 }
 
 /// A rollback writes a rollback record even if the key was never prewritten. Ports TinyKV's
@@ -83,7 +86,7 @@ fn test_rollback_missing_prewrite_4c() {
     let mut store = Store::new();
     rollback(&mut store, 100, &[3]).unwrap();
     assert_eq!(store.write([3], 100), Some(Write::rollback(ts(100), false)));
-    assert_eq!(store.all().len(), 1);
+    assert_eq!(store.records().len(), 1);
 }
 
 /// A rollback of a committed transaction fails and changes nothing. Ports TinyKV's
@@ -92,13 +95,13 @@ fn test_rollback_missing_prewrite_4c() {
 fn test_rollback_committed_4c() {
     let mut store = Store::new();
     store.put_committed([3], 100, 110, [42]);
-    let before = store.all();
+    let before = store.records();
     let error = key_error(rollback(&mut store, 100, &[3]));
     // Clients receive this as an `abort` error.
     let start_ts = ts(100);
     let commit_ts = ts(110);
     assert_eq!(error, KeyError::Committed { start_ts, commit_ts, key: bytes([3]) });
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A repeated rollback succeeds and changes nothing. Ports TinyKV's `TestRollbackDuplicate4C`.
@@ -106,9 +109,9 @@ fn test_rollback_committed_4c() {
 fn test_rollback_duplicate_4c() {
     let mut store = Store::new();
     store.put_write([3], 100, &Write::rollback(ts(100), false));
-    let before = store.all();
+    let before = store.records();
     rollback(&mut store, 100, &[3]).unwrap();
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A rollback leaves another transaction's lock and value in place. Ports TinyKV's
@@ -146,11 +149,11 @@ fn test_check_txn_status_ttl_not_expired_4c() {
     let start_ts = ms(100);
     store.put_value([3], start_ts.0, [42]);
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], start_ts, 8));
-    let before = store.all();
+    let before = store.records();
     let status = check_txn_status(&mut store, start_ts, ms(104));
     assert_eq!(status.action, TxnAction::None);
     assert_eq!((status.lock_ttl, status.commit_ts), (8, TimeStamp::ZERO));
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A status check reports an earlier rollback, and leaves another transaction's lock in place.
@@ -163,9 +166,9 @@ fn test_check_txn_status_rolled_back_4c() {
     store.put_value([3], other_ts.0, [42]);
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], other_ts, 8));
     store.put_write([3], start_ts.0, &Write::rollback(start_ts, false));
-    let before = store.all();
+    let before = store.records();
     assert_eq!(check_txn_status(&mut store, start_ts, ms(111)), TxnStatus::default());
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A status check returns the commit timestamp of a committed transaction. Ports TinyKV's
@@ -175,10 +178,10 @@ fn test_check_txn_status_committed_4c() {
     let mut store = Store::new();
     let start_ts = ms(100);
     store.put_committed([3], start_ts.0, start_ts.0, [42]);
-    let before = store.all();
+    let before = store.records();
     let status = check_txn_status(&mut store, start_ts, ms(111));
     assert_eq!(status, TxnStatus { commit_ts: start_ts, ..TxnStatus::default() });
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// A status check rolls back a transaction that has neither a lock nor a write record. Ports
@@ -191,7 +194,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     assert_eq!(status.action, TxnAction::LockNotExistRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
     assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
-    assert_eq!(store.all().len(), 1);
+    assert_eq!(store.records().len(), 1);
 }
 
 /// Resolving locks on an empty store writes nothing. Ports TinyKV's `TestEmptyResolve4C`.
@@ -199,7 +202,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
 fn test_empty_resolve_4c() {
     let mut store = Store::new();
     resolve(&mut store, 0, 0);
-    assert_eq!(store.all(), []);
+    assert_eq!(store.records(), [""; 0]);
 }
 
 /// Returns a store where transaction 100 has locked two keys and transaction 110 has locked one.
@@ -256,9 +259,9 @@ fn store_with_finished_txn(write: &Write, at: u64) -> Store {
 #[test]
 fn test_resolve_commit_written_4c() {
     let mut store = store_with_finished_txn(&Write::new(WriteKind::Put, ts(100)), 120);
-    let before = store.all();
+    let before = store.records();
     resolve(&mut store, 100, 120);
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// Resolving a transaction that is already rolled back changes nothing. Ports TinyKV's
@@ -266,9 +269,9 @@ fn test_resolve_commit_written_4c() {
 #[test]
 fn test_resolve_rollback_written_4c() {
     let mut store = store_with_finished_txn(&Write::rollback(ts(100), false), 100);
-    let before = store.all();
+    let before = store.records();
     resolve(&mut store, 100, 0);
-    assert_eq!(store.all(), before);
+    assert_eq!(store.records(), before);
 }
 
 /// Returns a store with eleven keys that are visible at timestamp 100, plus some later writes.
@@ -351,4 +354,9 @@ fn test_scan_deleted_4c() {
         pairs.into_iter().find(|(key, _)| key[..] == [150]).map(|(_, value)| value)
     };
     assert_eq!((at(100), at(105), at(120)), (Some(53), None, Some(65)));
+}
+
+#[test]
+fn rules_of_txn_status() {
+    check_rules(&["status/ended", "status/not_found", "status/other_lock"]);
 }

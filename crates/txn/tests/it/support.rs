@@ -10,6 +10,8 @@ use txn::{
 };
 use types::{Bytes, Cf, KeyRange, Modify, TimeStamp};
 
+use crate::golden::format;
+
 /// An in-memory engine together with its concurrency manager.
 #[derive(Default)]
 pub(crate) struct Store {
@@ -133,16 +135,32 @@ impl Store {
     /// Runs a prewrite and asserts that it succeeds.
     pub(crate) fn must_prewrite(&mut self, command: &Prewrite) -> PrewriteResponse {
         let response = self.prewrite(command);
-        assert_eq!(response.errors, []);
+        assert!(
+            response.errors.is_empty(),
+            "the prewrite should succeed\n{}",
+            self.trace(command, &response)
+        );
         response
+    }
+
+    /// Formats a prewrite's response, and the store's records after it.
+    fn trace(&self, command: &Prewrite, response: &PrewriteResponse) -> String {
+        let response = format::prewritten(response);
+        let keys = format::text_list(&command.keys());
+        format!(
+            "prewrite {} {keys} → {response}\n  {}",
+            command.start_ts,
+            self.records().join("\n  ")
+        )
     }
 
     /// Runs a prewrite, asserts that it fails with exactly one error, and returns that error.
     pub(crate) fn must_fail_prewrite(&mut self, command: &Prewrite) -> KeyError {
-        let before = self.all();
+        let before = self.records();
         let mut response = self.prewrite(command);
-        assert_eq!(self.all(), before, "a rejected prewrite should not modify the store");
-        assert_eq!(response.errors.len(), 1, "{:?}", response.errors);
+        let trace = self.trace(command, &response);
+        assert!(response.errors.len() == 1, "the prewrite should fail with one error\n{trace}");
+        assert_eq!(self.records(), before, "a rejected prewrite should not modify the store");
         response.errors.remove(0)
     }
 
@@ -223,6 +241,15 @@ impl Store {
             }
         }
         all
+    }
+
+    /// Returns all records in the format of the golden scripts.
+    pub(crate) fn records(&self) -> Vec<String> {
+        let record = |(cf, key, value): (_, Bytes, Bytes)| {
+            let cf = Cf::ALL.into_iter().find(|it| ColumnFamily::from(*it) == cf).unwrap();
+            format::record(cf, &key, Some(&value)).unwrap()
+        };
+        self.all().into_iter().map(record).collect()
     }
 
     /// Returns the number of entries in a column family.

@@ -45,7 +45,7 @@ pub(crate) fn changes(changes: &[Modify]) -> Fallible<String> {
 }
 
 /// Formats a put of a record, or its deletion if `value` is `None`.
-fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
+pub(crate) fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
     let (encoded, at) = match cf {
         Cf::Lock => (stored, None),
         Cf::Default | Cf::Write => {
