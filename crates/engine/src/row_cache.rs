@@ -743,8 +743,11 @@ mod tests {
                     }
                     _ => {
                         if !pending.is_empty() {
-                            let i = rng.range(0..pending.len() as u64) as usize;
-                            let (key, snapshot, value) = pending.swap_remove(i);
+                            // The cache rejects a read from before a purge, so mostly pick a recent one.
+                            let oldest =
+                                if rng.chance(0.8) { pending.len().saturating_sub(8) } else { 0 };
+                            let i = rng.range(oldest as u64..pending.len() as u64) as usize;
+                            let (key, snapshot, value) = pending.remove(i);
                             cache.fill(CF, &[key], snapshot, value.as_deref());
                         }
                     }
