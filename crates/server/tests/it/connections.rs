@@ -27,6 +27,7 @@ use tokio::{
     net::TcpStream,
     sync::oneshot,
 };
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tower::Service as _;
 use types::{ApiMode, Bytes, limits, parse::ByteSize};
@@ -88,11 +89,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
 
     let command_count = limits::STREAM_COMMANDS_MAX as u64 + 1000;
     let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
-    let requests =
-        stream::unfold(
-            receiver,
-            |mut receiver| async move { Some((receiver.recv().await?, receiver)) },
-        );
+    let requests = UnboundedReceiverStream::new(receiver);
     sender.send(batch(0..command_count)).unwrap();
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(requests).await.unwrap().into_inner();
@@ -128,28 +125,35 @@ async fn oversized_batch_get_does_not_end_stream() {
         let get = kvrpcpb::BatchGetRequest { context, keys, version: 5, ..Default::default() };
         Request { cmd: Some(Cmd::BatchGet(get)) }
     };
-    let messages = [0..62, 62..63].map(|ids| BatchCommandsRequest {
-        requests: ids.clone().map(get).collect(),
-        request_ids: ids.collect(),
-        ..Default::default()
-    });
+    let (sender, messages) = tokio::sync::mpsc::unbounded_channel();
+    let send = |request_ids: Vec<u64>| {
+        let requests = request_ids.iter().copied().map(get).collect();
+        sender.send(BatchCommandsRequest { requests, request_ids, ..Default::default() }).unwrap();
+    };
+    send(Vec::from_iter(0..62));
+    send(vec![62]);
 
     let mut client = tikv(&server).await;
-    let mut responses = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
-    let mut responded_ids = Vec::new();
-    while let Some(response) = responses.message().with_deadline().await.unwrap() {
+    let messages = UnboundedReceiverStream::new(messages);
+    let mut responses = client.batch_commands(messages).await.unwrap().into_inner();
+    let mut pending = BTreeSet::from_iter(0..63);
+    while !pending.is_empty() {
+        let response = responses.message().with_deadline().await.unwrap().unwrap();
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::BatchGet(reply)) = reply.cmd else { panic!("{reply:?}") };
+            // On a busy machine, admission control asks for a resend.
+            if reply.region_error.as_ref().is_some_and(|error| error.message.contains("TK5008")) {
+                send(vec![id]);
+                continue;
+            }
+
             match id {
                 TOO_LARGE => assert!(reply.error.unwrap().abort.contains("smaller requests")),
                 _ => assert_eq!((reply.error, reply.region_error), (None, None)),
             }
-            responded_ids.push(id);
+            assert!(pending.remove(&id), "request {id} has two responses");
         }
     }
-
-    responded_ids.sort_unstable();
-    assert_eq!(responded_ids, Vec::from_iter(0..63));
 }
 
 #[tokio::test]
