@@ -1,6 +1,6 @@
 //! The lifecycle of a server process, which runs a scheduler, a store or both.
 
-mod bare;
+pub(crate) mod bare;
 pub mod isolated;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};

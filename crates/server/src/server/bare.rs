@@ -3,18 +3,31 @@
 //!
 //! No timeout can tell the two apart, so a new server waits for a scheduler or for its first client.
 
-use std::{io, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, time::Duration};
 
+use axum::{
+    http::{Request, StatusCode, Version},
+    response::{IntoResponse as _, Response},
+};
 use config::{ApiModeSource, Config, PersistedNodes, Roles, StartError};
 use futures_util::future::BoxFuture;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
 use rpc::net::listen;
 use runtime::{Fs as _, real::RealFs};
 use tokio::{
-    io::copy_bidirectional,
     net::{TcpListener, TcpStream},
     sync::mpsc,
     time::sleep,
 };
+use tonic::{
+    body::Body,
+    transport::{Channel, Endpoint},
+};
+use tower::ServiceExt as _;
 use types::Code;
 
 use super::Server;
@@ -24,6 +37,13 @@ use super::Server;
 const MARKER: &str = "STANDALONE";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The paths of the key-value services. Only a call of one of them comes from a client.
+const COURSE_SERVICE: &str = "/tinykvpb.TinyKv/";
+const TIKV_SERVICE: &str = "/tikvpb.Tikv/";
+
+const WAITING: &str = "This tinykv-server is waiting for a scheduler or for its first client.\n\
+                       Start tinyscheduler-server, or run `tinykv put KEY VALUE`.\n";
 
 impl Server {
     /// Returns whether a bare server has become standalone in the data directory of `config`.
@@ -71,13 +91,24 @@ impl Server {
     }
 }
 
+/// Acts as the first client of the bare server at `addr`, for a caller that needs its scheduler.
+/// Returns when the store responds. A server that has already started ignores the request.
+///
+/// # Errors
+/// Fails if the server is unreachable.
+pub async fn wake_bare_server(addr: SocketAddr) -> Result<(), tonic::transport::Error> {
+    let request = Request::post(COURSE_SERVICE).header("content-type", "application/grpc");
+    let request = request.body(Body::empty()).expect("the request should be valid");
+    connect_lazy(addr).oneshot(request).await.map(drop)
+}
+
 /// Keeps all keys in one region, because the clients of a standalone server do not route requests.
 fn without_splits(mut config: Config) -> Config {
     config.raftstore.split_region_check_tick_interval = Duration::ZERO;
     config
 }
 
-/// Returns the store's listener once a client has sent something. Returns `None` if the store turns
+/// Returns the store's listener once a client has sent a request. Returns `None` if the store turns
 /// out to belong to a cluster.
 async fn wait_for_client(config: &Config) -> io::Result<Option<TcpListener>> {
     let is_new =
@@ -93,7 +124,7 @@ async fn wait_for_client(config: &Config) -> io::Result<Option<TcpListener>> {
         listener.local_addr()?
     );
     tracing::info!(
-        "for clients that need a scheduler, start tinyscheduler-server or add -standalone"
+        "run `tinykv put KEY VALUE` to make this server standalone, or start tinyscheduler-server"
     );
 
     let (on_request, mut requests) = mpsc::channel(1);
@@ -101,7 +132,7 @@ async fn wait_for_client(config: &Config) -> io::Result<Option<TcpListener>> {
         let mut has_client = false;
         tokio::select! {
             _ = requests.recv() => has_client = true,
-            accepted = listener.accept() => drop(tokio::spawn(relay(accepted?.0, on_request.clone()))),
+            accepted = listener.accept() => drop(tokio::spawn(serve(accepted?.0, on_request.clone()))),
             () = sleep(POLL_INTERVAL) => {}
         }
 
@@ -114,25 +145,51 @@ async fn wait_for_client(config: &Config) -> io::Result<Option<TcpListener>> {
     }
 }
 
-/// Reports the first bytes of an accepted connection, and then passes the connection to the store.
-/// A check for an open port sends nothing, and so decides nothing.
-async fn relay(mut client: TcpStream, on_request: mpsc::Sender<()>) {
-    let relayed = async {
-        if client.peek(&mut [0]).await? == 0 {
-            return Ok(());
-        }
-        if on_request.send(()).await.is_ok() {
-            on_request.closed().await;
-        }
-
-        let mut store = TcpStream::connect(client.local_addr()?).await?;
+/// Serves a connection that was accepted before the store started. The caller closes `on_request`
+/// when it stops waiting.
+async fn serve(client: TcpStream, on_request: mpsc::Sender<()>) {
+    let served = async {
         client.set_nodelay(true)?;
-        store.set_nodelay(true)?;
-        copy_bidirectional(&mut client, &mut store).await.map(drop)
+        let store = connect_lazy(client.local_addr()?);
+        let service = service_fn(move |request| relay(request, store.clone(), on_request.clone()));
+        auto::Builder::new(TokioExecutor::new())
+            .serve_connection(TokioIo::new(client), service)
+            .await
     };
-    if let Err(error) = relayed.await {
+    if let Err(error) = served.await {
         tracing::debug!(%error, "early client connection failed");
     }
+}
+
+/// Passes a request to the store. While the server waits, a client's request ends the wait, and any
+/// other request, such as a health check, is rejected.
+async fn relay(
+    request: Request<Incoming>,
+    store: Channel,
+    on_request: mpsc::Sender<()>,
+) -> Result<Response, Infallible> {
+    let path = request.uri().path();
+    let is_client = request.version() == Version::HTTP_2
+        && (path.starts_with(COURSE_SERVICE) || path.starts_with(TIKV_SERVICE));
+    if !is_client && !on_request.is_closed() {
+        return Ok((StatusCode::SERVICE_UNAVAILABLE, WAITING).into_response());
+    }
+    if on_request.send(()).await.is_ok() {
+        on_request.closed().await;
+    }
+
+    Ok(match store.oneshot(request.map(Body::new)).await {
+        Ok(response) => response.into_response(),
+        Err(error) => {
+            tracing::debug!(%error, "cannot pass an early request to the store");
+            (StatusCode::SERVICE_UNAVAILABLE, "The store has not started yet.\n").into_response()
+        }
+    })
+}
+
+fn connect_lazy(addr: SocketAddr) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{addr}"));
+    endpoint.expect("a socket address should be a valid URI").connect_lazy()
 }
 
 async fn has_scheduler(config: &Config) -> bool {

@@ -12,6 +12,7 @@
 use std::{
     future::Future,
     io::{self, Read as _, Write},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -20,7 +21,7 @@ use clap::Args;
 use client::{Client, Direction, Pair, RawClient, ScanOptions, Scanner, TimeToLive};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
-use tokio::runtime::Runtime;
+use tokio::{net::TcpStream, runtime::Runtime, time::timeout};
 use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
 
 use super::{
@@ -462,6 +463,7 @@ impl ScopeArgs {
 
     /// Connects to the cluster and selects the keyspace.
     pub(super) async fn connect(&self, global: &Global) -> Result<Client, CliError> {
+        wake_bare_server(global).await;
         connect_to_keyspace(global, self.keyspace.as_deref()).await
     }
 
@@ -548,9 +550,9 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     match Client::with_security(&global.endpoints(), options, config::security(global)?).await {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
-            let remedy = if global.endpoints().iter().any(|it| port_owner::has_course_store(it)) {
-                "a tinykv-server is waiting on this machine: start tinyscheduler-server, or restart \
-                 the server with -standalone"
+            let remedy = if course_store(global).is_some() {
+                "a tinykv-server is waiting on this machine: start tinyscheduler-server, or write a \
+                 key to make a new server standalone"
             } else {
                 "start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT"
             };
@@ -560,6 +562,25 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
             .with_cause("A scheduler address must be a host name or IP address followed by a port.")
             .with_remedy("use -e 127.0.0.1:2379, or set TINYKV_ENDPOINTS=127.0.0.1:2379")),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the address of a `tinykv-server` that runs beside the default scheduler address.
+fn course_store(global: &Global) -> Option<SocketAddr> {
+    global.endpoints().iter().find_map(|endpoint| port_owner::course_store(endpoint))
+}
+
+/// Makes a bare `tinykv-server` standalone if it is waiting for its first client. Only commands that
+/// read or write keys do this, so that a health check decides nothing.
+async fn wake_bare_server(global: &Global) {
+    let [endpoint] = &global.endpoints()[..] else { return };
+    let Ok(scheduler) = endpoint.parse::<SocketAddr>() else { return };
+    if scheduler.ip().is_loopback()
+        && TcpStream::connect(scheduler).await.is_err()
+        && let Some(store) = course_store(global)
+        && let Ok(Err(error)) = timeout(global.timeout, server::wake_bare_server(store)).await
+    {
+        tracing::debug!(%error, %store, "cannot reach the waiting server");
     }
 }
 

@@ -46,14 +46,13 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     })
 }
 
-/// Returns whether `endpoint` is the default scheduler port of this machine, and a `tinykv-server`
-/// listens on the default store port beside it.
-pub(super) fn has_course_store(endpoint: &str) -> bool {
-    let Ok(scheduler) = endpoint.parse::<SocketAddr>() else { return false };
+/// Returns the default store address beside `endpoint`, if `endpoint` is the default scheduler port
+/// of this machine, and a `tinykv-server` listens on that address.
+pub(super) fn course_store(endpoint: &str) -> Option<SocketAddr> {
+    let scheduler = endpoint.parse::<SocketAddr>().ok()?;
     let store = SocketAddr::new(scheduler.ip(), 20160);
-    scheduler.ip().is_loopback()
-        && scheduler.port() == 2379
-        && owner(store).is_some_and(|owner| owner.name == "tinykv-server")
+    let is_default = scheduler.ip().is_loopback() && scheduler.port() == 2379;
+    (is_default && owner(store)?.name == "tinykv-server").then_some(store)
 }
 
 /// Returns whether a file descriptor in the `/proc` directory `process` links to one of `targets`.

@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 use std::{
+    io::Write as _,
     net::{TcpListener, TcpStream},
     path::Path,
 };
@@ -13,6 +14,8 @@ use testkit::{
     wire,
 };
 use tinykv::Cluster;
+use tonic::codegen::http;
+use tower::ServiceExt as _;
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
@@ -126,6 +129,20 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     );
 }
 
+/// Sends what curl and a gRPC health check send.
+fn assert_stray_requests_are_rejected(store: &str) {
+    let mut curl = TcpStream::connect(store).unwrap();
+    curl.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    let response = std::io::read_to_string(curl).unwrap();
+    assert!(response.contains(" 503 ") && response.contains("tinykv put"), "{response}");
+
+    let check = http::Request::post("/grpc.health.v1.Health/Check");
+    let check = check.body(tonic::body::Body::empty()).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let response = runtime.block_on(async { wire::dial_lazy(store).oneshot(check).await });
+    assert_eq!(response.unwrap().status(), 503);
+}
+
 #[test]
 fn bare_course_server_joins_a_later_scheduler_in_the_same_directory() {
     let dir = tempfile::tempdir().unwrap();
@@ -134,6 +151,9 @@ fn bare_course_server_joins_a_later_scheduler_in_the_same_directory() {
     for line in ["first client", "waiting for the scheduler"] {
         let mut store = start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
         TcpStream::connect(&host.store).unwrap();
+        if line == "first client" {
+            assert_stray_requests_are_rejected(&host.store);
+        }
 
         let scheduler = env!("CARGO_BIN_EXE_tinyscheduler-server");
         let _scheduler = start_bare(scheduler, dir.path(), &host, ": ready ");
@@ -143,16 +163,23 @@ fn bare_course_server_joins_a_later_scheduler_in_the_same_directory() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
-fn client_notices_a_bare_course_server_on_the_default_port() {
+fn put_reaches_a_bare_course_server_but_status_does_not_start_it() {
     let Some(network) = testkit::loopback_network() else { return };
     let dir = tempfile::tempdir().unwrap();
     let host = Host { scheduler: format!("{network}1:2379"), store: format!("{network}1:20160") };
     let _server =
         start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, "first client");
 
+    let run =
+        |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", &host.scheduler]].concat());
+
     // The first attempt must not count as the server's first client.
     for _ in 0..2 {
-        let (_, _, stderr) = output(TINYKV, dir.path(), &["get", "a", "-e", &host.scheduler]);
+        let (_, _, stderr) = run(&["status"]);
         assert!(stderr.contains("start tinyscheduler-server"), "{stderr}");
     }
+
+    let (code, _, stderr) = run(&["put", "a", "1"]);
+    assert_eq!(code, 0, "{stderr}");
+    assert_eq!(run(&["get", "a"]).1, "1\n");
 }
