@@ -15,7 +15,9 @@ import { Cluster } from "./cluster.js";
 
 const HOSTILE = "<script>alert(1)</script>";
 const LABEL = "<img/src=x/onerror=alert(2)>";
-const PAGES = ["", "nodes", "regions", "heatmap", "transactions", "events", "settings"];
+const PAGES = [
+  "", "workload", "nodes", "regions", "heatmap", "transactions", "events", "settings",
+];
 const FAST_REPORTS = [
   "raftstore.pd-heartbeat-tick-interval=1s",
   "raftstore.pd-store-heartbeat-tick-interval=1s",
@@ -143,6 +145,23 @@ test("traffic appears in the charts and the heatmap", async () => {
   await screenshots("busy");
 });
 
+test("the answers are one click from the overview, and need no scrolling on a phone", async () => {
+  const page = await open("", { width: 390, height: 800 });
+  await page.getByRole("link", { name: "Space by prefix" }).click();
+  await shows(page, "#busy-keys td:first-child", /\w/);
+  await shows(page, "#costly-reads [data-label=Returned]", /\d/);
+
+  const prefix = page.locator("#space td:first-child a").first();
+  const text = await prefix.textContent();
+  await prefix.click();
+  await page.waitForURL(/prefix=/);
+  await shows(page, "#space td:first-child a", text);
+
+  const widths = (boxes) => boxes.map((box) => box.scrollWidth - box.clientWidth);
+  assert.equal(Math.max(...(await page.locator("html, .scroll").evaluateAll(widths))), 0);
+  await page.close();
+});
+
 test("every node has an uptime and its own lines, in the selected time range", async () => {
   const page = await open("nodes");
   await page.getByRole("link", { name: "24h" }).click();
@@ -160,7 +179,7 @@ test("the pages fit a laptop and a phone", async () => {
   const overflows = (boxes) => boxes.some((box) => box.scrollWidth > box.clientWidth);
   // On a phone, tables scroll within the page.
   for (const [width, selector] of [[1300, "html, .scroll"], [420, "html"]]) {
-    for (const name of ["", "nodes", "regions", "heatmap"]) {
+    for (const name of ["", "workload", "nodes", "regions", "heatmap"]) {
       const page = await open(name, { width, height: 900 });
       assert.ok(!(await page.locator(selector).evaluateAll(overflows)), `/${name} at ${width} px`);
 

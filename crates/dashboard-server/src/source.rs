@@ -1,6 +1,6 @@
 //! Implements the dashboard's [`Source`] on top of the caches and the records.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use async_trait::async_trait;
 use client::KeyLayout;
@@ -45,11 +45,9 @@ fn not_ready() -> Problem {
     )
 }
 
-fn parse_key(text: &str) -> model::Result<Bytes> {
-    parse::bytes::key(text).map(Bytes::from).map_err(|reason| {
-        let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
-        problem(format!("invalid key: {reason}"), remedy)
-    })
+pub(crate) fn invalid_key(reason: impl Display) -> Problem {
+    let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
+    problem(format!("invalid key: {reason}"), remedy)
 }
 
 impl ClusterSource {
@@ -123,7 +121,7 @@ impl Source for ClusterSource {
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {
-        let key = parse_key(key)?;
+        let key = Bytes::from(parse::bytes::key(key).map_err(invalid_key)?);
         let encode = |layout: &KeyLayout| layout.region_key(&layout.request_key(key.clone()));
         Ok(self.layouts(keyspace)?.iter().map(encode).collect())
     }
@@ -148,7 +146,7 @@ impl Source for ClusterSource {
             name => self.layouts(name)?[0].keyspace(),
         };
         let monitor = self.nodes.monitor(PAGE_TIMEOUT).ok_or_else(not_ready)?;
-        self.scans.get(monitor, keyspace, parse_key(prefix)?).await
+        self.scans.get(monitor, keyspace, prefix).await
     }
 
     async fn operators(&self) -> model::Result<Vec<model::Operator>> {

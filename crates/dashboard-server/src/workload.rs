@@ -12,10 +12,11 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
-use types::{Bytes, sync::Mutex};
+use types::sync::Mutex;
 
 use crate::{
     nodes::{CALL_TIMEOUT, Nodes},
+    source::invalid_key,
     view::problem,
 };
 
@@ -48,7 +49,7 @@ pub(crate) struct Scans(Mutex<Running>);
 #[derive(Default)]
 struct Running {
     /// The scans by keyspace and prefix.
-    scans: BTreeMap<(Option<u32>, Bytes), Scan>,
+    scans: BTreeMap<(Option<u32>, String), Scan>,
     tasks: JoinSet<()>,
 }
 
@@ -64,7 +65,7 @@ impl Scans {
         &self,
         monitor: Monitor,
         keyspace: Option<u32>,
-        prefix: Bytes,
+        prefix: &str,
     ) -> model::Result<Tables> {
         let mut scan = self.0.lock().find_or_start(monitor, keyspace, prefix)?;
         scan.demand.notify_one();
@@ -80,12 +81,12 @@ impl Running {
         &mut self,
         monitor: Monitor,
         keyspace: Option<u32>,
-        prefix: Bytes,
+        prefix: &str,
     ) -> model::Result<Scan> {
         while self.tasks.try_join_next().is_some() {}
         self.scans.retain(|_, scan| scan.result.has_changed().is_ok());
 
-        let key = (keyspace, prefix.clone());
+        let key = (keyspace, prefix.to_owned());
         if let Some(scan) = self.scans.get(&key) {
             return Ok(scan.clone());
         }
@@ -94,11 +95,11 @@ impl Running {
             return Err(problem("too many other prefixes are being measured", remedy));
         }
 
+        let space = SpaceScan::new(&monitor.keys, keyspace, prefix).map_err(invalid_key)?;
         let (sender, result) = watch::channel(still_running(0).into());
         let demand = Arc::<Notify>::default();
         let scan = Scan { result, demand: Arc::clone(&demand) };
         self.tasks.spawn(async move {
-            let space = SpaceScan::new(monitor.keys.state.api_mode, keyspace, prefix);
             tokio::select! {
                 () = measure(&monitor, space, sender) => {}
                 () = async { while timeout(IDLE_MAX, demand.notified()).await.is_ok() {} } => {}

@@ -39,6 +39,7 @@ pub fn router(source: Arc<dyn Source>) -> Router {
     Router::new()
         .route("/dashboard", get(pages::overview::show))
         .route("/dashboard/", get(async || Redirect::temporary("/dashboard")))
+        .route("/dashboard/workload", get(pages::workload::show))
         .route("/dashboard/nodes", get(pages::nodes::show))
         .route("/dashboard/regions", get(pages::regions::list))
         .route("/dashboard/regions/{id}", get(pages::region::show))

@@ -39,7 +39,7 @@ pub trait Source: Send + Sync {
     async fn heatmap(&self, metric: Metric) -> Result<Heatmap>;
     /// Returns the old locks, the lock waits and the safe points.
     async fn transactions(&self) -> Result<Transactions>;
-    /// Returns the busiest and the most contended keys, the heaviest clients and the slow requests.
+    /// Returns the busiest and the most contended keys, and the other tables of `tinykv top`.
     async fn top(&self) -> Result<Tables>;
     /// Returns the space below a prefix so far. The scan continues while this method is called.
     async fn space(&self, prefix: &str, keyspace: &str) -> Result<Tables>;

@@ -11,6 +11,7 @@ pub(crate) mod region;
 pub(crate) mod regions;
 pub(crate) mod settings;
 pub(crate) mod transactions;
+pub(crate) mod workload;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,8 +33,9 @@ type Cluster = State<Arc<dyn Source>>;
 type Params = Query<BTreeMap<String, String>>;
 
 /// Each navigation entry's title, path and icon. An icon is an SVG path on a grid of 24 by 24.
-const SECTIONS: [(&str, &str, &str); 7] = [
+const SECTIONS: [(&str, &str, &str); 8] = [
     ("Overview", "/dashboard", "M3 12h4l3-8 4 16 3-8h4"),
+    ("Workload", "/dashboard/workload", "M4 6h16M4 12h11M4 18h6"),
     ("Nodes", "/dashboard/nodes", "M4 4h16v6H4zM4 14h16v6H4zM8 7h.01M8 17h.01"),
     ("Regions", "/dashboard/regions", "M3 6h18v12H3zM9 6v12M14 6v12"),
     ("Heatmap", "/dashboard/heatmap", "M4 4h6v6H4zM14 4h6v6h-6zM4 14h6v6H4zM14 14h6v6h-6z"),

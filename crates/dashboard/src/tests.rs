@@ -15,11 +15,12 @@ use crate::model::*;
 /// The text in every string of the fixed source.
 const HOSTILE: &str = "<script>alert('\"x\"')</script>";
 
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 11] = [
     "",
     "/nodes",
     "/regions",
     "/regions?q=%22%3E%3Cscript%3Ealert(&keyspace=%22%3E%3Cscript%3Ealert(",
+    "/workload",
     "/regions?measure=yes&prefix=%22%3E%3Cscript%3Ealert(",
     "/regions/2",
     "/heatmap",
@@ -157,8 +158,9 @@ impl Source for Fixed {
 }
 
 fn tables() -> Tables {
-    let rows = vec![vec![Cell::Text(text()), Cell::Key(text()), Cell::Bytes(1)]];
-    let table = Table { columns: &["Client", "Key", "Size"], rows, ..Table::default() };
+    let rows = vec![vec![Cell::Text(text()), Cell::Prefix(text()), Cell::Bytes(1)]];
+    let table =
+        Table { columns: &["Client", "Key", "Size"], name: 1, bar: &[2], rows, ..Table::default() };
     Tables { tables: vec![table], warnings: vec![problem()] }
 }
 

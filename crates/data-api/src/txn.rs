@@ -112,17 +112,21 @@ impl Txn {
         let mut read_keys = Vec::new();
         let mut has_succeeded = true;
         for comparison in &self.compare {
-            has_succeeded = match comparison {
+            let key;
+            (key, has_succeeded) = match comparison {
                 Comparison::Value { key, relation, value } => {
                     read_keys.push(key.clone());
                     let stored = target.read_values(1, txn.get(key.clone())).await?;
-                    relation.holds(stored.as_ref(), value.as_ref())
+                    (key, relation.holds(stored.as_ref(), value.as_ref()))
                 }
                 Comparison::Range { range, digest } => {
-                    Scan::has_digest(target, &txn, range.clone(), *digest).await?
+                    (&range.start, Scan::has_digest(target, &txn, range.clone(), *digest).await?)
                 }
             };
             if !has_succeeded {
+                if self.may_write() {
+                    txn.report_conflict(key.clone());
+                }
                 break;
             }
         }

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use client::ClusterState;
+use client::{ClusterState, KeyLayout};
 use serde::Serialize;
 use types::{
-    ApiMode, KeyMode, hex,
+    ApiMode, Bytes, KeyMode, hex,
     key::{
         self,
         structure::{KEYSPACE_PREFIX_BYTES, TableKey, keyspace_of, split_int},
     },
+    parse,
 };
 
 use crate::format::escape;
@@ -21,6 +22,9 @@ const SHOWN_BYTES_MAX: usize = 128;
 /// more groups follow.
 const FULL_GROUP_MARKER: u8 = 0xff;
 const GROUP_BYTES: usize = 9;
+
+/// Marks a prefix that is outside all keyspaces in API mode v2, such as TiDB's metadata.
+const NO_KEYSPACE: &str = "no keyspace";
 
 /// Formats the keys of one cluster. In API mode v2, a key starts with its keyspace and key mode, as
 /// in `[DEFAULT txn] user/1`. A long key is cut and ends with an ellipsis. A key of TiDB reads
@@ -65,11 +69,70 @@ impl KeyFormat {
     pub fn request_key(&self, key: &[u8]) -> String {
         let (keyspace, user_key) = self.split_keyspace(key);
         let text = describe(user_key);
-        let Some(keyspace) = keyspace else { return text };
+        match keyspace {
+            Some(keyspace) => tagged(&keyspace_tag(&keyspace, key), &text),
+            None => text,
+        }
+    }
 
-        let mode = if key[0] == b'r' { "raw" } else { "txn" };
-        let separator = if user_key.is_empty() { "" } else { " " };
-        format!("[{keyspace} {mode}]{separator}{text}")
+    /// Names a prefix of request keys. [`KeyFormat::parse_prefix`] reverses the label, which is
+    /// therefore never shortened.
+    pub(crate) fn prefix_name(&self, prefix: &[u8]) -> KeyName {
+        let (keyspace, user_key) = self.split_keyspace(prefix);
+        let text = match TableKey::parse(user_key) {
+            Some(TableKey { table, index: Some(index), rest, .. }) => {
+                tagged(&format!("table {table} index {index}"), &escape(rest))
+            }
+            Some(TableKey { table, rest, .. }) => {
+                tagged(&format!("table {table} row"), &escape(rest))
+            }
+            // The first byte must not look like a tag or a flag.
+            None => match escape(user_key) {
+                text if text.starts_with(['[', '-']) => {
+                    format!("\\x{:02x}{}", user_key[0], &text[1..])
+                }
+                text => text,
+            },
+        };
+
+        let is_outside = self.state.api_mode == ApiMode::V2 && !user_key.starts_with(b"t\x80");
+        let label = match keyspace {
+            Some(keyspace) => tagged(&keyspace_tag(&keyspace, prefix), &text),
+            None if is_outside => tagged(NO_KEYSPACE, &text),
+            None => text,
+        };
+        KeyName { label, ..self.name(prefix) }
+    }
+
+    /// Parses a user key, or a label from [`KeyFormat::prefix_name`]. Returns the start of the
+    /// keyspace's request keys if the text names one, and the user key.
+    pub(crate) fn parse_prefix(&self, text: &str) -> Result<(Option<Bytes>, Bytes), String> {
+        let in_keyspace =
+            split_tag(text).and_then(|(tag, rest)| Some((self.parse_keyspace(tag)?, rest)));
+        let (keyspace, text) =
+            in_keyspace.map_or((None, text), |(start, rest)| (Some(start), rest));
+
+        let in_table = split_tag(text).and_then(|(tag, rest)| Some((parse_table(tag)?, rest)));
+        let (mut key, text) = in_table.unwrap_or((Vec::new(), text));
+        key.extend(parse::bytes::key(text)?);
+        Ok((keyspace, key.into()))
+    }
+
+    /// Returns the prefix of the request keys that a tag such as `shop txn` stands for.
+    fn parse_keyspace(&self, tag: &str) -> Option<Bytes> {
+        if self.state.api_mode != ApiMode::V2 {
+            return None;
+        }
+        let (name, mode) = match tag.rsplit_once(' ')? {
+            _ if tag == NO_KEYSPACE => return Some(Bytes::new()),
+            (name, "raw") => (name, KeyMode::Raw),
+            (name, "txn") => (name, KeyMode::Txn),
+            _ => return None,
+        };
+
+        let named = self.keyspaces.iter().find(|(_, it)| *it == name).map(|(id, _)| *id);
+        let numbered = || name.strip_prefix("keyspace ")?.parse().ok().filter(|id| *id < 1 << 24);
+        Some(KeyLayout::in_keyspace(mode, named.or_else(numbered)?).request_key(Bytes::new()))
     }
 
     /// Names a request key for both people and scripts.
@@ -86,6 +149,34 @@ impl KeyFormat {
         };
         let name = self.keyspaces.get(&id).cloned().unwrap_or(format!("keyspace {id}"));
         (Some(name), &key[KEYSPACE_PREFIX_BYTES..])
+    }
+}
+
+fn keyspace_tag(keyspace: &str, request_key: &[u8]) -> String {
+    let mode = if request_key[0] == b'r' { "raw" } else { "txn" };
+    format!("{keyspace} {mode}")
+}
+
+fn tagged(tag: &str, text: &str) -> String {
+    if text.is_empty() { format!("[{tag}]") } else { format!("[{tag}] {text}") }
+}
+
+/// Reverses [`tagged`].
+fn split_tag(text: &str) -> Option<(&str, &str)> {
+    let (tag, rest) = text.strip_prefix('[')?.split_once(']')?;
+    Some((tag, rest.strip_prefix(' ').unwrap_or(rest)))
+}
+
+/// Returns the prefix of TiDB's keys that a tag such as `table 114 row` stands for.
+fn parse_table(tag: &str) -> Option<Vec<u8>> {
+    let int = |text: &str| Some((text.parse::<i64>().ok()? ^ i64::MIN).to_be_bytes());
+    match Vec::from_iter(tag.split(' '))[..] {
+        ["table", table] => Some([&b"t"[..], &int(table)?].concat()),
+        ["table", table, "row"] => Some([&b"t"[..], &int(table)?, b"_r"].concat()),
+        ["table", table, "index", index] => {
+            Some([&b"t"[..], &int(table)?, b"_i", &int(index)?].concat())
+        }
+        _ => None,
     }
 }
 
@@ -207,6 +298,42 @@ mod tests {
             shown(&[b"_i", &int(2), &[1], &key::encode(b"a\x1b"), &[0, 3], &int(7), &[6, 255]]),
             r"[table 114 index 2] 'a\x1b', NULL, 7, \x06\xff"
         );
+    }
+
+    #[test]
+    fn every_prefix_label_parses_back() {
+        let table = [&b"t"[..], &(114 ^ i64::MIN).to_be_bytes()].concat();
+        let rows = [&table[..], b"_r"].concat();
+        let index = [&table[..], b"_i\x80\0\0\0\0\0\0\x02\x01a b"].concat();
+        let long = [b'k'; 500];
+        let user_keys: [&[u8]; 10] = [
+            b"user/",
+            &table,
+            &rows,
+            &index,
+            &long,
+            b"[table 7 row]",
+            b"[shop txn] a",
+            b"-x",
+            b"0x41",
+            b" \xff",
+        ];
+
+        for (api_mode, keyspace) in [
+            (ApiMode::V1, &b""[..]),
+            (ApiMode::V2, b""),
+            (ApiMode::V2, b"r\0\0\x07"),
+            (ApiMode::V2, b"x\0\x01\0"),
+        ] {
+            let keys = format(api_mode, None);
+            for user_key in user_keys {
+                let label = keys.prefix_name(&[keyspace, user_key].concat()).label;
+                let (parsed_keyspace, parsed) = keys.parse_prefix(&label).unwrap();
+                assert_eq!(parsed_keyspace.unwrap_or_default(), keyspace, "{label}");
+                assert_eq!(parsed, user_key, "{label}");
+            }
+        }
+        assert_eq!(format(ApiMode::V1, None).prefix_name(&rows).label, "[table 114 row]");
     }
 
     #[test]

@@ -51,8 +51,12 @@ pub struct Table {
     pub title: &'static str,
     /// The sentence that replaces an empty table.
     pub if_empty: &'static str,
-    /// The headings of the columns.
+    /// The headings of the columns. Scripts read the plain output, so add new ones at the end.
     pub columns: &'static [&'static str],
+    /// The index of the column that says what a row is about.
+    pub name: usize,
+    /// The indexes of the columns whose sum a bar shows.
+    pub bar: &'static [usize],
     /// The cells, row by row.
     pub rows: Vec<Vec<Cell>>,
 }
@@ -64,6 +68,8 @@ pub enum Cell {
     Text(String),
     /// A formatted key.
     Key(String),
+    /// A formatted prefix, which [`SpaceScan::new`] accepts.
+    Prefix(String),
     /// A number of things.
     Count(u64),
     /// A size.
@@ -167,13 +173,25 @@ impl Table {
     pub fn is_numeric(&self, index: usize) -> bool {
         self.rows.first().is_some_and(|row| row[index].number().is_some())
     }
+
+    /// Returns the indexes of the columns other than the name.
+    pub fn details(&self) -> Vec<usize> {
+        (0..self.columns.len()).filter(|index| *index != self.name).collect()
+    }
+
+    /// Returns the length of a row's bar, in percent of the longest one.
+    pub fn percent(&self, row: &[Cell]) -> u64 {
+        let sum = |row: &[Cell]| self.bar.iter().filter_map(|it| row[*it].number()).sum::<u64>();
+        let longest = self.rows.iter().map(|row| sum(row)).max().unwrap_or(0);
+        (100 * sum(row)).checked_div(longest).unwrap_or(0)
+    }
 }
 
 impl Cell {
     /// Returns the value without its unit, if it is a number.
     pub fn number(&self) -> Option<u64> {
         match *self {
-            Cell::Text(_) | Cell::Key(_) => None,
+            Cell::Text(_) | Cell::Key(_) | Cell::Prefix(_) => None,
             Cell::Count(n) | Cell::Bytes(n) | Cell::Seconds(n) | Cell::Micros(n) => Some(n),
         }
     }
@@ -181,7 +199,7 @@ impl Cell {
     /// Formats the value for people.
     pub fn text(&self) -> String {
         match self {
-            Cell::Text(text) | Cell::Key(text) => text.clone(),
+            Cell::Text(text) | Cell::Key(text) | Cell::Prefix(text) => text.clone(),
             Cell::Count(count) => count.to_string(),
             Cell::Bytes(bytes) => format::bytes(*bytes),
             Cell::Seconds(seconds) => format::age(*seconds),

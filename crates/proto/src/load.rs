@@ -4,7 +4,7 @@ use std::ops::AddAssign;
 
 use crate::internal::Load;
 
-/// The written bytes and the processing time that weigh as much as one request.
+/// The bytes and the processing time that weigh as much as one request.
 const BYTES_PER_REQUEST: u64 = 2048;
 const MICROS_PER_REQUEST: u64 = 50;
 
@@ -12,7 +12,8 @@ impl Load {
     /// Returns the load as a number of small requests.
     pub fn weight(&self) -> u64 {
         let events = self.reads + self.writes + self.conflicts + self.lock_waits;
-        events + self.written_bytes / BYTES_PER_REQUEST + self.process_us / MICROS_PER_REQUEST
+        let bytes = self.read_bytes + self.written_bytes;
+        events + bytes / BYTES_PER_REQUEST + self.process_us / MICROS_PER_REQUEST
     }
 }
 
@@ -24,5 +25,6 @@ impl AddAssign for Load {
         self.lock_waits += other.lock_waits;
         self.written_bytes += other.written_bytes;
         self.process_us += other.process_us;
+        self.read_bytes += other.read_bytes;
     }
 }

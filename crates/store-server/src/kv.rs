@@ -15,6 +15,7 @@ pub(crate) mod latency;
 pub(crate) mod profile;
 mod ranges;
 pub(crate) mod reads;
+pub(crate) mod request;
 mod slow_log;
 pub(crate) mod standby;
 pub(crate) mod txn;

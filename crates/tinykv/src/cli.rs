@@ -171,7 +171,7 @@ enum Command {
     Shell(shell::ShellArgs),
     /// Show the health of the cluster.
     Status(status::StatusArgs),
-    /// Show the busiest and most contended keys, the heaviest clients, and slow requests.
+    /// Show hot and contended keys, costly reads, heavy clients and slow requests.
     Top(workload::TopArgs),
     /// List the transactions that hold or wait for locks, or end one.
     Locks(workload::LocksArgs),

@@ -9,7 +9,7 @@ use proto::pdpb;
 use tokio::{runtime::Handle, task::JoinHandle};
 use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
 
-use super::{Client, Scanner, gc_barrier::Protection, scanner::Source};
+use super::{Client, Scanner, gc_barrier::Protection, scanner::Source, wire};
 use crate::{
     CallOptions, Direction, Error, Kind, Pair, Request, Response, Result, ScanOptions,
     backoff::{Backoff, BackoffReason},
@@ -19,6 +19,9 @@ use crate::{
         Transaction as Core, TxnResponse, lock::LockIntent, read,
     },
 };
+
+/// The time limit for reporting a conflict. [`TxnClient::idle`] waits for the report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client for running transactions. Clones are cheap.
 ///
@@ -718,8 +721,28 @@ impl Transaction {
             let finished = self.txns.drive(commit).await;
             self.stop_heart_beat();
             self.txns.spawn_cleanup(finished.then);
+
+            // Only a failed validation has no conflict timestamp. The stores count other conflicts.
+            if let Err(Error::WriteConflict { conflict_commit_ts: TimeStamp::ZERO, key, .. }) =
+                &finished.result
+            {
+                self.report_conflict(key.clone());
+            }
             finished.result
         })
+    }
+
+    /// Counts a conflict on `key` in `tinykv top`. Call this if you abandon a write because the key
+    /// has an unexpected value. The report is sent in the background, and may get lost.
+    pub fn report_conflict(&self, key: impl Into<Bytes>) {
+        let client = Client { request_source: wire::CONFLICT_SOURCE, ..self.txns.client.clone() };
+        let options = CallOptions { timeout: REPORT_TIMEOUT, ..self.txns.options };
+        let get = Command::Get { key: key.into(), at: read::at(self.start_ts()) };
+        self.txns.spawn(Box::pin(async move {
+            if let Err(error) = client.run(Request::Txn(get), options).await {
+                tracing::debug!(%error, "cannot report a conflict");
+            }
+        }));
     }
 
     /// Rolls back the transaction. Its locks are released in the background.

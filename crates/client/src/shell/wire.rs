@@ -19,6 +19,10 @@ use crate::{KeyLayout, Pair, error::names_corruption, request::StoreError};
 /// were ingested after the read timestamp.
 pub const BACKUP_SOURCE: &str = "tinykv_backup";
 
+/// The `request_source` of a get that only reports a conflict on its key, for `tinykv top`. A get
+/// has routing and authorization already, and an older store serves it without harm.
+pub const CONFLICT_SOURCE: &str = "tinykv_conflict";
+
 /// Builds the protobuf context for a store request.
 pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context {
     kvrpcpb::Context {

@@ -1,5 +1,5 @@
 //! Traffic by key and time. `assets/heatmap.js` draws the cells, and the page lists the busiest
-//! key ranges, keys and clients.
+//! key ranges.
 
 use std::cmp::Reverse;
 
@@ -8,8 +8,8 @@ use axum::{Json, response::Response};
 
 use super::{Cluster, Frame, Params, param, render};
 use crate::{
-    model::{Heatmap, Metric, Tables},
-    text::{Integer, Prose},
+    model::{Heatmap, Metric},
+    text::Integer,
 };
 
 const RANGES_MAX: usize = 10;
@@ -29,7 +29,6 @@ struct Page {
     /// The parameter value of the current metric.
     metric: &'static str,
     ranges: Vec<BusyRange>,
-    top: Tables,
 }
 
 /// A row of the heatmap, with its traffic per second.
@@ -44,13 +43,9 @@ struct BusyRange {
 
 pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     let (metric, name) = selected(&params);
-    let content = futures_util::future::join(source.heatmap(metric), source.top());
-    match Frame::around(&source, "Heatmap", content).await {
-        (frame, (Ok(heatmap), top)) => {
-            let top = top.unwrap_or_else(Tables::from);
-            render(&Page { frame, metric: name, ranges: busiest(&heatmap), top })
-        }
-        (frame, (Err(problem), _)) => frame.fail(problem),
+    match Frame::around(&source, "Heatmap", source.heatmap(metric)).await {
+        (frame, Ok(heatmap)) => render(&Page { frame, metric: name, ranges: busiest(&heatmap) }),
+        (frame, Err(problem)) => frame.fail(problem),
     }
 }
 

@@ -9,9 +9,9 @@ use askama::Template;
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::{Cluster, Frame, Params, param, render};
+use super::{Cluster, Frame, Params, param, render, workload};
 use crate::{
-    model::{Problem, Region, Regions, Tables},
+    model::{Problem, Region, Regions},
     region_map::{self, Column},
     text::{Integer, Prose, shorten},
 };
@@ -38,9 +38,6 @@ struct Page<'a> {
     /// The number of regions that pass the search and the filters.
     matches: usize,
     rows: Vec<&'a Region>,
-    /// The prefix whose space is measured, and the result so far.
-    prefix: &'a str,
-    space: Tables,
 }
 
 /// The query parameters of the page.
@@ -57,6 +54,11 @@ struct Selection<'a> {
 }
 
 pub(crate) async fn list(source: Cluster, params: Params) -> Response {
+    // Bookmarks from 0.4.0 measure the space on this page.
+    if params.contains_key("measure") {
+        return workload::show(source, params).await;
+    }
+
     let (frame, all) = match Frame::around(&source, "Regions", source.regions()).await {
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),
@@ -88,12 +90,7 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
     let rows = rows.into_iter().skip((query.page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
     let rows = rows.collect();
 
-    let prefix = param(&params, "prefix");
-    let space = match param(&params, "measure") {
-        "" => Tables::default(),
-        _ => source.space(prefix, query.keyspace).await.unwrap_or_else(Tables::from),
-    };
-    render(&Page { frame, all: &all, query, search_problem, columns, matches, rows, prefix, space })
+    render(&Page { frame, all: &all, query, search_problem, columns, matches, rows })
 }
 
 /// Returns the positions of the regions that contain one of `keys`, or whose ID is `search`.

@@ -222,6 +222,8 @@ impl Locks {
                 "Client",
                 "First key",
             ],
+            name: 7,
+            bar: &[],
             rows: self.holders.iter().map(row).collect(),
         }
     }
@@ -241,6 +243,8 @@ impl Locks {
             title: "Waiters",
             if_empty: "No transaction is waiting for a lock.",
             columns: &["Transaction", "Waits for", "Client", "Key"],
+            name: 3,
+            bar: &[],
             rows: self.waiters.iter().map(row).collect(),
         }
     }

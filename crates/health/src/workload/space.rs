@@ -57,11 +57,21 @@ struct Space {
 }
 
 impl SpaceScan {
-    /// Starts a scan of the raw and transactional keys with the user key `prefix`. Without a
-    /// keyspace, the empty prefix covers the cluster, and any other one the default keyspace.
-    pub fn new(api: ApiMode, keyspace: Option<u32>, prefix: Bytes) -> SpaceScan {
-        if api != ApiMode::V2 || (keyspace.is_none() && prefix.is_empty()) {
-            return SpaceScan { remaining: vec![prefix], ..SpaceScan::default() };
+    /// Starts a scan of the keys with `prefix`, which is a user key or a prefix from a report.
+    ///
+    /// A user key covers raw and transactional keys. Without a keyspace, the empty prefix covers
+    /// the cluster, and any other one the default keyspace.
+    ///
+    /// # Errors
+    /// Returns the reason if `prefix` has an invalid escape sequence.
+    pub fn new(keys: &KeyFormat, keyspace: Option<u32>, prefix: &str) -> Result<SpaceScan, String> {
+        let (keyspace_prefix, prefix) = keys.parse_prefix(prefix)?;
+        let scan = |remaining| Ok(SpaceScan { remaining, ..SpaceScan::default() });
+        if let Some(keyspace_prefix) = keyspace_prefix {
+            return scan(vec![[keyspace_prefix, prefix].concat().into()]);
+        }
+        if keys.state.api_mode != ApiMode::V2 || (keyspace.is_none() && prefix.is_empty()) {
+            return scan(vec![prefix]);
         }
 
         let id = keyspace.unwrap_or(client::key_mode::DEFAULT_KEYSPACE);
@@ -72,7 +82,7 @@ impl SpaceScan {
         if keyspace.is_none() && prefix.starts_with(b"t\x80") {
             remaining.push(prefix);
         }
-        SpaceScan { remaining, ..SpaceScan::default() }
+        scan(remaining)
     }
 
     /// Returns whether all keys have been scanned.
@@ -145,7 +155,7 @@ impl SpaceScan {
     pub fn report(&self, keys: &KeyFormat, limit: usize) -> SpaceReport {
         let (largest, other) = self.largest(limit);
         let prefixes =
-            largest.into_iter().map(|(key, space)| Prefix { name: keys.name(&key), space });
+            largest.into_iter().map(|(key, space)| Prefix { name: keys.prefix_name(&key), space });
         SpaceReport { prefixes: prefixes.collect(), other, total: self.total }
     }
 }
@@ -180,7 +190,7 @@ impl Monitor {
 impl SpaceReport {
     /// Returns the table of the prefixes, with rows for the others and for the total.
     pub fn table(&self) -> Table {
-        let row = |it: &Prefix| it.space.row(Cell::Key(it.name.label.clone()));
+        let row = |it: &Prefix| it.space.row(Cell::Prefix(it.name.label.clone()));
         let mut rows: Vec<_> = self.prefixes.iter().map(row).collect();
         for (name, space) in [("(other)", self.other), ("(total)", self.total)] {
             if space.bytes() > 0 {
@@ -193,6 +203,8 @@ impl SpaceReport {
             title: "Space by prefix, for one replica before compression",
             if_empty: "No keys were found.",
             columns: &["Size", "Live", "Old", "Keys", "Old versions", "Prefix"],
+            name: 5,
+            bar: &[0],
             rows,
         }
     }
@@ -230,7 +242,7 @@ mod tests {
 
     #[test]
     fn many_prefixes_keep_the_largest_one_and_the_total() {
-        let mut scan = SpaceScan::new(ApiMode::V1, None, Bytes::new());
+        let mut scan = SpaceScan::default();
         for number in 0..20_000 {
             let live_bytes = if number == 7 { 1001 } else { 1 };
             let prefix = number.to_string().into();

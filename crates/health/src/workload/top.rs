@@ -1,4 +1,4 @@
-//! Merges the stores' busiest keys, heaviest clients and slow requests.
+//! Merges the stores' busiest keys, costliest reads, heaviest clients and slow requests.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,6 +14,7 @@ use crate::{KeyName, format::escape};
 pub struct Top {
     busy_keys: Vec<BusyKey>,
     contended_keys: Vec<ContendedKey>,
+    costly_reads: Vec<CostlyRead>,
     clients: Vec<ClientLoad>,
     slow_requests: Vec<SlowRequest>,
     /// The stores that the report lacks.
@@ -38,8 +39,21 @@ struct ContendedKey {
 }
 
 #[derive(Clone, Debug, Serialize)]
+struct CostlyRead {
+    #[serde(flatten)]
+    key: KeyName,
+    reads: u64,
+    read_bytes: u64,
+    process_us: u64,
+}
+
+/// The connections of one host that have the same keyspace and resource group.
+#[derive(Clone, Debug, Serialize)]
 struct ClientLoad {
+    /// The heaviest connection.
     client: String,
+    connections: u64,
+    read_bytes: u64,
     reads: u64,
     writes: u64,
     written_bytes: u64,
@@ -48,8 +62,10 @@ struct ClientLoad {
     lock_waits: u64,
 }
 
+/// The latest of the slow requests that have the same method, key and host.
 #[derive(Clone, Debug, Serialize)]
 struct SlowRequest {
+    count: u64,
     age_ms: u64,
     store: u64,
     method: String,
@@ -79,22 +95,18 @@ impl Monitor {
                 lock_waits,
             });
         }
-        for (client, load) in merge(&profiles, |it| &it.clients, limit) {
-            let Load { reads, writes, conflicts, lock_waits, written_bytes, process_us } = load;
-            let client = escape(&client);
-            top.clients.push(ClientLoad {
-                client,
-                reads,
-                writes,
-                written_bytes,
-                process_us,
-                conflicts,
-                lock_waits,
-            });
+        for (key, load) in merge(&profiles, |it| &it.costly_reads, limit) {
+            let Load { reads, read_bytes, process_us, .. } = load;
+            let key = self.keys.name(&key);
+            top.costly_reads.push(CostlyRead { key, reads, read_bytes, process_us });
         }
+        top.clients = group_connections(merge(&profiles, |it| &it.clients, usize::MAX));
+        top.clients.truncate(limit);
 
+        let mut slow_requests = Vec::new();
         for (store, profile) in profiles {
-            top.slow_requests.extend(profile.slow_requests.into_iter().map(|slow| SlowRequest {
+            slow_requests.extend(profile.slow_requests.into_iter().map(|slow| SlowRequest {
+                count: 1,
                 age_ms: slow.age_ms,
                 store: store.0,
                 method: slow.method,
@@ -104,10 +116,63 @@ impl Monitor {
                 key: slow.key.map(|key| self.keys.name(&key)).unwrap_or_default(),
             }));
         }
-        top.slow_requests.sort_by_key(|request| request.age_ms);
+        top.slow_requests = fold_repeats(slow_requests);
         top.slow_requests.truncate(limit);
         top
     }
+}
+
+/// Removes the port from a client's description, such as `10.0.0.1:5000 in keyspace 7`.
+fn without_port(client: &str) -> (&str, &str) {
+    let (address, tenant) = client.split_once(' ').unwrap_or((client, ""));
+    (address.rsplit_once(':').map_or(address, |(host, _)| host), tenant)
+}
+
+/// Sums the connections of each client. The input and the result are ordered heaviest first.
+fn group_connections(connections: Vec<(Bytes, Load)>) -> Vec<ClientLoad> {
+    let connections = Vec::from_iter(connections.iter().map(|(name, load)| (escape(name), *load)));
+    let mut groups = BTreeMap::new();
+    for (client, load) in &connections {
+        let (_, count, total) =
+            groups.entry(without_port(client)).or_insert((client, 0, Load::default()));
+        *count += 1;
+        *total += *load;
+    }
+
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_key(|(_, _, load)| Reverse(load.weight()));
+    let describe = |(client, connections, load): (&String, u64, Load)| ClientLoad {
+        client: client.clone(),
+        connections,
+        reads: load.reads,
+        writes: load.writes,
+        read_bytes: load.read_bytes,
+        written_bytes: load.written_bytes,
+        process_us: load.process_us,
+        conflicts: load.conflicts,
+        lock_waits: load.lock_waits,
+    };
+    groups.into_iter().map(describe).collect()
+}
+
+/// Keeps the latest request of each kind, so that the retries of one statement fill only one row.
+fn fold_repeats(mut requests: Vec<SlowRequest>) -> Vec<SlowRequest> {
+    requests.sort_by_key(|request| request.age_ms);
+
+    let mut folded: Vec<SlowRequest> = Vec::new();
+    for request in requests {
+        let host = request.client.as_deref().map(without_port);
+        let is_repeat = |it: &SlowRequest| {
+            it.method == request.method
+                && it.key == request.key
+                && it.client.as_deref().map(without_port) == host
+        };
+        match folded.iter().position(is_repeat) {
+            Some(index) => folded[index].count += 1,
+            None => folded.push(request),
+        }
+    }
+    folded
 }
 
 /// Sums one list over all stores, and returns its heaviest entries.
@@ -129,8 +194,14 @@ fn merge(
 
 impl Top {
     /// Returns a table for each list.
-    pub fn tables(&self) -> [Table; 4] {
-        [self.busy_keys(), self.contended_keys(), self.clients(), self.slow_requests()]
+    pub fn tables(&self) -> [Table; 5] {
+        [
+            self.busy_keys(),
+            self.contended_keys(),
+            self.costly_reads(),
+            self.clients(),
+            self.slow_requests(),
+        ]
     }
 
     fn busy_keys(&self) -> Table {
@@ -142,6 +213,8 @@ impl Top {
             title: "Busiest keys of the last minute",
             if_empty: "No key was read or written.",
             columns: &["Reads", "Writes", "Key"],
+            name: 2,
+            bar: &[0, 1],
             rows: self.busy_keys.iter().map(row).collect(),
         }
     }
@@ -156,7 +229,29 @@ impl Top {
             title: "Most contended keys of the last minute",
             if_empty: "No request met a conflict or a lock.",
             columns: &["Conflicts", "Lock waits", "Key"],
+            name: 2,
+            bar: &[0, 1],
             rows: self.contended_keys.iter().map(row).collect(),
+        }
+    }
+
+    fn costly_reads(&self) -> Table {
+        let row = |it: &CostlyRead| {
+            vec![
+                Cell::Count(it.reads),
+                Cell::Bytes(it.read_bytes),
+                Cell::Micros(it.process_us),
+                Cell::Key(it.key.label.clone()),
+            ]
+        };
+        Table {
+            id: "costly-reads",
+            title: "Costliest reads of the last minute",
+            if_empty: "No key was read.",
+            columns: &["Reads", "Returned", "Processing", "Key or prefix"],
+            name: 3,
+            bar: &[],
+            rows: self.costly_reads.iter().map(row).collect(),
         }
     }
 
@@ -170,6 +265,8 @@ impl Top {
                 Cell::Count(it.conflicts),
                 Cell::Count(it.lock_waits),
                 Cell::Text(it.client.clone()),
+                Cell::Bytes(it.read_bytes),
+                Cell::Count(it.connections),
             ]
         };
         Table {
@@ -184,7 +281,11 @@ impl Top {
                 "Conflicts",
                 "Lock waits",
                 "Client",
+                "Returned",
+                "Connections",
             ],
+            name: 6,
+            bar: &[0, 1],
             rows: self.clients.iter().map(row).collect(),
         }
     }
@@ -199,14 +300,44 @@ impl Top {
                 Cell::Text(it.longest_phase.clone()),
                 Cell::client(it.client.as_deref()),
                 Cell::Key(it.key.label.clone()),
+                Cell::Count(it.count),
             ]
         };
         Table {
             id: "slow-requests",
             title: "Latest slow requests",
             if_empty: "No request has reached `log.slow-threshold`.",
-            columns: &["Age", "Store", "Method", "Time", "Longest phase", "Client", "First key"],
+            columns: &[
+                "Age",
+                "Store",
+                "Method",
+                "Time",
+                "Longest phase",
+                "Client",
+                "First key",
+                "Count",
+            ],
+            name: 6,
+            bar: &[],
             rows: self.slow_requests.iter().map(row).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_of_a_client_share_a_row() {
+        let connections =
+            [("[::1]:1", 5), ("10.0.0.1:1", 4), ("10.0.0.1:2", 3), ("10.0.0.1:3 in keyspace 7", 2)];
+        let load = |(name, reads)| (Bytes::from(name), Load { reads, ..Load::default() });
+
+        let groups = group_connections(connections.map(load).into());
+        assert_eq!(
+            Vec::from_iter(groups.iter().map(|it| (&it.client[..], it.connections, it.reads))),
+            [("10.0.0.1:1", 2, 7), ("[::1]:1", 1, 5), ("10.0.0.1:3 in keyspace 7", 1, 2)]
+        );
     }
 }

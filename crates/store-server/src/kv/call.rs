@@ -1,31 +1,35 @@
 //! The steps that every key-value RPC takes around its handler: admission, the write fence of a
-//! standby, profiling and timing. This module also describes each type of request for admission.
+//! standby, profiling and timing.
 
 use std::{
-    any::Any,
     future::poll_fn,
     pin::{Pin, pin},
     time::Duration,
 };
 
-use client::wire::BACKUP_SOURCE;
-use proto::{coprocessor, kvrpcpb::*, tinykv::kvrpc};
+use client::wire::{BACKUP_SOURCE, CONFLICT_SOURCE};
+use proto::kvrpcpb::{ApiVersion, CommandPri, Context, RawGetRequest, RawGetResponse};
 use rpc::{admission::memory_quota::Connection, convert, methods::KvMethod};
 use runtime::wait;
 use storage::Error;
 use store_control::admission::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 use tonic::metadata::MetadataMap;
-use types::{Bytes, PeerId, RegionId, RequestContext, TimeStamp, key::structure, marks::mutant};
+use types::{
+    Bytes, PeerId, RegionId, RequestContext, TimeStamp,
+    key::structure::{self, KEYSPACE_PREFIX_BYTES},
+    marks::mutant,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     KvService,
     admission::{Ticket, WORK},
-    profile::Sample,
+    profile::{self, Sample},
+    request::{Keys, KvRequest, Summary},
     standby::{self, FenceGuard},
     txn::status::is_expired,
 };
-use crate::service::outcome::Outcome;
+use crate::service::outcome::{Content, Outcome};
 
 /// The timeout of a unary call without a deadline. Its client cancels it when it gives up.
 const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +43,10 @@ pub(crate) struct Call {
     pub(super) method: KvMethod,
     /// The request's first key.
     pub(super) key: Option<Bytes>,
+    /// The length of the prefix of `key` that stands for a whole read in the profile.
+    name_len: usize,
+    /// Whether the request only tells the profile of a conflict that its client has detected.
+    is_conflict_report: bool,
     /// The route of a prewrite.
     route: Option<RequestContext>,
     pub(super) sample: Option<Sample>,
@@ -53,7 +61,8 @@ pub(crate) struct Call {
 impl Call {
     /// Describes a request that arrived on the current connection at `arrival`.
     pub(super) fn new(method: KvMethod, request: &dyn KvRequest, arrival: Duration) -> Call {
-        let Summary { context, lane, kind, start_ts, key, bytes } = request.summary();
+        let Summary { context, lane, kind, start_ts, keys, bytes } = request.summary();
+        let key = keys.first();
         let group = context.and_then(|context| context.resource_control_context.as_ref());
         let group_name = group.map_or("", |group| &group.resource_group_name);
         let keyspace = context.zip(key).and_then(|(context, key)| keyspace_of(context, key));
@@ -69,14 +78,18 @@ impl Call {
             apply_context(&mut work, context);
         }
 
-        let prewrite = (request as &dyn Any).downcast_ref::<PrewriteRequest>();
-        work.is_secondary = prewrite.is_some_and(is_secondary);
-        let route = prewrite.map(|_| convert::context(context));
+        work.is_secondary = keys.is_secondary();
+        let route = matches!(keys, Keys::Prewrite(_)).then(|| convert::context(context));
+        let is_conflict_report = method == KvMethod::KvGet
+            && context.is_some_and(|context| context.request_source == CONFLICT_SOURCE);
+        let user_key_at = if keyspace.is_some() { KEYSPACE_PREFIX_BYTES } else { 0 };
         let is_replica_read = context.is_some_and(|it| it.replica_read || it.stale_read);
         let standby_token = context.and_then(standby::token_of);
         Call {
             method,
             key: key.cloned(),
+            name_len: keys.name_len(user_key_at),
+            is_conflict_report,
             route,
             sample: None,
             needs_leader: !is_replica_read,
@@ -85,6 +98,11 @@ impl Call {
             lane,
             work,
         }
+    }
+
+    /// Returns the key of a get, or the prefix of a read of several keys.
+    pub(super) fn name(&self) -> Option<&[u8]> {
+        self.key.as_ref().map(|key| &key[..self.name_len])
     }
 
     /// Applies the headers of a unary call. A timeout in the request itself takes precedence.
@@ -113,7 +131,10 @@ impl KvService {
         arrival: Duration,
     ) -> Call {
         let mut call = Call::new(method, request, arrival);
-        call.sample = self.sample(method, request, arrival);
+        call.sample = self.profile().sample(arrival).filter(|_| !call.is_conflict_report);
+        if let Some(sample) = call.sample {
+            self.profile().on_request(sample, &call, request.summary().keys);
+        }
 
         let owners = &self.profile().owners;
         match method {
@@ -126,27 +147,36 @@ impl KvService {
         call
     }
 
-    /// Counts a request in the profile. A request that is served without a [`Call`] needs only this.
+    /// Profiles a get that was served without a [`Call`].
     #[inline]
-    pub(crate) fn sample(
-        &self,
-        method: KvMethod,
-        request: &dyn KvRequest,
-        arrival: Duration,
-    ) -> Option<Sample> {
-        let sample = self.profile().sample(arrival)?;
-        let Call { work, lane, .. } = Call::new(method, request, arrival);
-        let bytes = request.summary().bytes;
-        self.profile().on_request(sample, &work, lane, &accessed_keys(request), bytes);
-        Some(sample)
+    pub(crate) fn on_inline_get(&self, get: &RawGetRequest, reply: &RawGetResponse, now: Duration) {
+        let sample = self.profile().sample(now);
+        if sample.is_none() && reply.value.len() < profile::COSTLY_BYTES {
+            return;
+        }
+
+        let call = Call { sample, ..Call::new(KvMethod::RawGet, get, now) };
+        if let Some(sample) = sample {
+            self.profile().on_request(sample, &call, Keys::One(&get.key));
+        }
+        self.profile().on_served(now, &call, reply.content().bytes(), 0);
     }
 
     /// Runs the `handler` of a call. A rejected call never polls it, and so has no effect.
-    pub(crate) async fn serve<A: Outcome + Any>(
+    pub(crate) async fn serve<A: Outcome>(
         &self,
         call: &Call,
         mut handler: Pin<&mut (dyn Future<Output = A> + Send)>,
     ) -> A {
+        if call.is_conflict_report {
+            self.profile().on_conflict(
+                call.work.arrival,
+                &call.work,
+                call.name().unwrap_or_default(),
+            );
+            return A::default();
+        }
+
         let response = pin!(async {
             self.reads().admission().activity().on_request();
             let mut work = call.work;
@@ -175,7 +205,8 @@ impl KvService {
 
             // Waiting for a lock takes three more round trips, which are slow during overload.
             if work.caller == Caller::FailFast
-                && is_blocked(&response, &work)
+                && call.method == KvMethod::KvPrewrite
+                && is_blocked(response.content(), &work)
                 && self.reads().admission().is_congested()
                 && matches!(self.may_fail(call).await, Ok(true))
             {
@@ -234,33 +265,9 @@ impl KvService {
     }
 }
 
-/// Returns the keys that a request reads or writes. A range counts as its start key. Of a
-/// transaction's steps to write a key, only the prewrite counts.
-fn accessed_keys(request: &dyn KvRequest) -> Vec<&Bytes> {
-    let any: &dyn Any = request;
-    if let Some(PrewriteRequest { mutations, .. }) = any.downcast_ref() {
-        mutations.iter().map(|mutation| &mutation.key).collect()
-    } else if let Some(FlushRequest { mutations, .. }) = any.downcast_ref() {
-        mutations.iter().map(|mutation| &mutation.key).collect()
-    } else if let Some(BatchGetRequest { keys, .. }) = any.downcast_ref() {
-        keys.iter().collect()
-    } else if let Some(RawBatchGetRequest { keys, .. }) = any.downcast_ref() {
-        keys.iter().collect()
-    } else if let Some(RawBatchDeleteRequest { keys, .. }) = any.downcast_ref() {
-        keys.iter().collect()
-    } else if let Some(RawBatchPutRequest { pairs, .. }) = any.downcast_ref() {
-        pairs.iter().map(|pair| &pair.key).collect()
-    } else if let Some(coprocessor::Request { ranges, .. }) = any.downcast_ref() {
-        ranges.iter().map(|range| &range.start).collect()
-    } else {
-        let Summary { lane, start_ts, key, .. } = request.summary();
-        Vec::from_iter(key.filter(|_| lane != Lane::Write || start_ts == 0))
-    }
-}
-
-/// Returns whether a prewrite has met a live lock. Its client must see an expired one, to resolve it.
-fn is_blocked(response: &dyn Any, work: &Work) -> bool {
-    let Some(PrewriteResponse { errors, .. }) = response.downcast_ref() else { return false };
+/// Returns whether a response has a live lock. Its client must see an expired one, to resolve it.
+fn is_blocked(content: Content<'_>, work: &Work) -> bool {
+    let Content::KeyErrors(errors) = content else { return false };
     errors
         .iter()
         .filter_map(|error| error.locked.as_ref())
@@ -301,22 +308,6 @@ fn apply_context(work: &mut Work, context: &Context) {
     }
 }
 
-/// Returns the size of a write. The most frequent ones skip their context, which is slow to measure.
-fn write_bytes(request: &(impl prost::Message + Any)) -> usize {
-    const FIELD_BYTES: usize = 8;
-
-    let keys_bytes = |keys: &[Bytes]| keys.iter().map(|key| FIELD_BYTES + key.len()).sum::<usize>();
-    let any: &dyn Any = request;
-    if let Some(PrewriteRequest { mutations, secondaries, .. }) = any.downcast_ref() {
-        let pairs = mutations.iter().map(|it| FIELD_BYTES + it.key.len() + it.value.len());
-        pairs.sum::<usize>() + keys_bytes(secondaries)
-    } else if let Some(CommitRequest { keys, .. }) = any.downcast_ref() {
-        keys_bytes(keys)
-    } else {
-        request.encoded_len()
-    }
-}
-
 /// Reads the keyspace from a key's prefix, because only some clients name it in the context.
 fn keyspace_of(context: &Context, key: &[u8]) -> Option<u32> {
     structure::keyspace_of(key).filter(|_| context.api_version() == ApiVersion::V2)
@@ -337,98 +328,12 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     unit.checked_mul(count.parse().ok()?)
 }
 
-/// The request of a key-value RPC.
-pub(crate) trait KvRequest: Any {
-    fn summary(&self) -> Summary<'_>;
-}
-
-/// The fields of a request that admission depends on.
-pub(crate) struct Summary<'a> {
-    context: Option<&'a Context>,
-    lane: Lane,
-    kind: Kind,
-    start_ts: u64,
-    /// Any of the request's keys.
-    key: Option<&'a Bytes>,
-    /// The size of a write, or 0.
-    bytes: usize,
-}
-
-/// Implements [`KvRequest`]. Each row gives a lane, a kind, a start timestamp and a key.
-macro_rules! requests {
-    ($($($request:ty),+ => |$it:ident| $lane:ident, $kind:expr, $start_ts:expr, $key:expr;)*) => {$($(
-        impl KvRequest for $request {
-            fn summary(&self) -> Summary<'_> {
-                use Kind::*;
-
-                let $it = self;
-                let lane = Lane::$lane;
-                let bytes = if lane == Lane::Write { write_bytes(self) } else { 0 };
-                let context = $it.context.as_ref();
-                Summary { context, lane, kind: $kind, start_ts: $start_ts, key: $key, bytes }
-            }
-        }
-    )+)*};
-}
-
-/// Returns the first key that gets a lock.
-fn first_key(mutations: &[Mutation]) -> Option<&Bytes> {
-    let locked = mutations.iter().find(|mutation| mutation.op() != Op::CheckNotExists);
-    locked.or(mutations.first()).map(|mutation| &mutation.key)
-}
-
-fn contains(mutations: &[Mutation], key: &Bytes) -> bool {
-    mutations.iter().any(|mutation| mutation.key == key)
-}
-
-/// See [`Work::is_secondary`]. `txn_size` counts the transaction's keys in the region.
-fn is_secondary(request: &PrewriteRequest) -> bool {
-    request.txn_size == request.mutations.len() as u64
-        && !contains(&request.mutations, &request.primary_lock)
-}
-
-requests! {
-    RawGetRequest, RawGetKeyTtlRequest => |it| Read, New, 0, Some(&it.key);
-    RawBatchGetRequest => |it| Read, New, 0, it.keys.first();
-    RawScanRequest, kvrpc::RawScanRequest => |it| Read, New, 0, Some(&it.start_key);
-    RawBatchScanRequest, RawChecksumRequest
-        => |it| Read, New, 0, it.ranges.first().map(|range| &range.start_key);
-    RawPutRequest, RawDeleteRequest, RawCasRequest => |it| Write, New, 0, Some(&it.key);
-    RawBatchPutRequest => |it| Write, New, 0, it.pairs.first().map(|pair| &pair.key);
-    RawBatchDeleteRequest => |it| Write, New, 0, it.keys.first();
-    RawDeleteRangeRequest, DeleteRangeRequest => |it| Write, Patient, 0, Some(&it.start_key);
-
-    GetRequest => |it| Read, New, it.version, Some(&it.key);
-    BatchGetRequest, BufferBatchGetRequest => |it| Read, New, it.version, it.keys.first();
-    ScanRequest => |it| Read, New, it.version, Some(&it.start_key);
-    coprocessor::Request => |it| Read, New, it.start_ts, it.ranges.first().map(|range| &range.start);
-    ScanLockRequest => |it| Read, Patient, 0, Some(&it.start_key);
-
-    // A pessimistic transaction locks its primary first. client-go sets `is_first_lock` only if that
-    // is its only key.
-    PessimisticLockRequest => |it| Write,
-        if contains(&it.mutations, &it.primary_lock) { New } else { Finishing },
-        it.start_version, first_key(&it.mutations);
-    PrewriteRequest => |it| Write,
-        if it.for_update_ts == 0 { New } else { Finishing }, it.start_version, first_key(&it.mutations);
-    FlushRequest => |it| Write, Patient, it.start_ts, first_key(&it.mutations);
-    CommitRequest, PessimisticRollbackRequest, CheckSecondaryLocksRequest, ResolveLockRequest
-        => |it| Write, Finishing, it.start_version, it.keys.first();
-    BatchRollbackRequest => |it| Write, Rollback, it.start_version, it.keys.first();
-    TxnHeartBeatRequest => |it| Write, Finishing, it.start_version, Some(&it.primary_lock);
-    CheckTxnStatusRequest, kvrpc::CheckTxnStatusRequest
-        => |it| Write, Finishing, it.lock_ts, Some(&it.primary_key);
-    CleanupRequest => |it| Write, Finishing, it.start_version, Some(&it.key);
-
-    // Operators' commands bypass the queue of writes, and go first in the read pool.
-    SplitRegionRequest, UnsafeDestroyRangeRequest, PrepareFlashbackToVersionRequest,
-    FlashbackToVersionRequest, PhysicalScanLockRequest, MvccGetByKeyRequest, MvccGetByStartTsRequest,
-    GetLockWaitInfoRequest, BroadcastTxnStatusRequest, RawCoprocessorRequest
-        => |it| Read, Finishing, 0, None;
-}
-
 #[cfg(test)]
 mod tests {
+    use proto::kvrpcpb::{
+        Mutation, PessimisticLockRequest, PrewriteRequest, ResourceControlContext,
+    };
+
     use super::*;
 
     fn prewrite(context: Context) -> Call {

@@ -5,7 +5,6 @@
 //! per wait, and none for a request that completes in its first poll.
 
 use std::{
-    any::Any,
     fmt,
     pin::Pin,
     sync::{
@@ -17,7 +16,7 @@ use std::{
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
-use proto::{internal::SlowRequest, kvrpcpb::RawCasResponse};
+use proto::internal::SlowRequest;
 use rpc::{
     methods::KvMethod,
     monitoring::metrics::{self, Scale},
@@ -30,10 +29,10 @@ use types::{Histogram, StoreId};
 
 use super::{
     call::Call,
-    profile::Profile,
+    profile::{self, Profile},
     slow_log::{SlowLog, Trace, micros},
 };
-use crate::service::outcome::Outcome;
+use crate::service::outcome::{Content, Outcome};
 
 /// The number of histogram buckets. The bucket bounds are powers of two in microseconds, up to
 /// about a minute.
@@ -132,7 +131,7 @@ impl RpcLatency {
     pub(crate) fn count_errors(&self, response: &impl Outcome) {
         if response.region_error().is_some() {
             self.errors.region.fetch_add(1, Relaxed);
-        } else if response.has_other_error() {
+        } else if response.content().is_error() {
             self.errors.other.fetch_add(1, Relaxed);
         }
     }
@@ -206,29 +205,21 @@ impl RpcLatency {
         }
     }
 
-    fn complete(&self, call: &Call, trace: &Trace, response: &dyn Any, outcome: &'static str) {
+    fn complete(&self, call: &Call, trace: &Trace, content: Content<'_>, outcome: &'static str) {
         let total_us = self.micros_since(trace.start);
         self.count_latency(trace.method, total_us, 1);
         if self.slow_log.is_slow(total_us) {
             self.slow_log.add(*trace, Some(call), total_us, outcome, 1);
         }
 
-        if let Some(sample) = call.sample {
-            self.profile.on_served(
-                self.now(),
-                sample,
-                call.work.client,
-                trace.process_us(total_us),
-            );
+        // Most requests are small and succeed, and the profile then needs no time.
+        let process_us = trace.process_us(total_us);
+        let read_bytes = content.bytes();
+        if call.sample.is_some() || profile::is_costly(call, read_bytes, process_us) {
+            self.profile.on_served(self.now(), call, read_bytes, process_us);
         }
-        if outcome == ERROR {
-            self.profile.on_error(self.now(), &call.work, response);
-        } else if call.method == KvMethod::RawCompareAndSwap
-            && let Some(RawCasResponse { succeed: false, region_error: None, .. }) =
-                response.downcast_ref()
-            && let Some(key) = &call.key
-        {
-            self.profile.on_conflict(self.now(), &call.work, key);
+        if outcome == ERROR || matches!(content, Content::NotSwapped) {
+            self.profile.on_failure(self.now(), call, content);
         }
     }
 
@@ -276,7 +267,7 @@ impl Timer<'_> {
     }
 }
 
-impl<F: Future<Output: Outcome + Any>> Future for Timed<'_, F> {
+impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
@@ -289,7 +280,12 @@ impl<F: Future<Output: Outcome + Any>> Future for Timed<'_, F> {
 
         if let Poll::Ready(response) = &poll {
             timer.latency.count_errors(response);
-            timer.latency.complete(timer.call, &timer.trace, response, outcome_name(response));
+            timer.latency.complete(
+                timer.call,
+                &timer.trace,
+                response.content(),
+                outcome_name(response),
+            );
         }
         poll
     }
@@ -311,7 +307,7 @@ impl Drop for Timer<'_> {
 fn outcome_name(response: &impl Outcome) -> &'static str {
     if response.region_error().is_some() {
         "region_error"
-    } else if response.has_other_error() {
+    } else if response.content().is_error() {
         ERROR
     } else {
         "ok"

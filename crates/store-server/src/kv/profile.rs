@@ -9,29 +9,31 @@ mod tally;
 mod tests;
 
 use std::{
-    any::Any,
     collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 use proto::{
-    coprocessor,
     internal::{Load, LockWait, NamedLoad, StoreProfile},
-    kvrpcpb::{
-        BatchGetResponse, FlushResponse, GetResponse, KeyError, LockInfo, PessimisticLockResponse,
-        PrewriteResponse, ScanResponse,
-    },
+    kvrpcpb::{KeyError, LockInfo},
 };
 use raftstore::traffic::scramble;
+use rpc::methods::KvMethod;
 use store_control::admission::{Client, Lane, Work};
-use types::{Bytes, sync::Mutex};
+use types::{Bytes, TimeStamp, sync::Mutex};
 
 use self::{owners::Owners, tally::Tally};
+use super::{call::Call, request::Keys};
+use crate::service::outcome::Content;
 
 /// Each second's first requests are all sampled. The sampling interval then grows by one for each
 /// such group, so a million requests per second give about 180 samples.
 const SAMPLED_IN_FULL: u64 = 16;
+
+/// A read with this size or processing time is always counted, because samples miss rare requests.
+pub(super) const COSTLY_BYTES: usize = 64 << 10;
+const COSTLY_MICROS: u64 = 2000;
 
 /// The number of keys that are counted per request and per response.
 const KEYS_MAX: usize = 8;
@@ -59,6 +61,8 @@ pub(crate) struct Profile {
 struct Tables {
     busy_keys: Tally<Bytes>,
     contended_keys: Tally<Bytes>,
+    /// The reads, by [`Call::name`].
+    costly_reads: Tally<Bytes>,
     clients: Tally<Client>,
     /// The latest waits, by the start timestamps of the holder and the waiter.
     waits: BTreeMap<(u64, u64), Wait>,
@@ -96,52 +100,64 @@ impl Profile {
         random.is_multiple_of(weight).then_some(sample)
     }
 
-    /// Records a sampled request that reads or writes `keys`.
-    pub(crate) fn on_request(
-        &self,
-        sample: Sample,
-        work: &Work,
-        lane: Lane,
-        keys: &[&Bytes],
-        written_bytes: usize,
-    ) {
+    /// Records the arrival of a sampled request.
+    pub(super) fn on_request(&self, sample: Sample, call: &Call, keys: Keys<'_>) {
+        let Call { work, lane, method, .. } = call;
         let weight = u64::from(sample.weight);
         let load = |count| match lane {
             Lane::Write => Load { writes: count, ..Load::default() },
             Lane::Read | Lane::LongRead | Lane::Disk => Load { reads: count, ..Load::default() },
         };
 
+        // Of a transaction's steps to write a key, only the prewrite counts.
+        let is_prewrite = matches!(method, KvMethod::KvPrewrite | KvMethod::KvFlush);
+        let keys = match keys {
+            _ if *lane == Lane::Write && work.start_ts != TimeStamp::ZERO && !is_prewrite => vec![],
+            Keys::Range(..) => Vec::from_iter(call.name()),
+            keys => keys.all(),
+        };
+
         let mut tables = self.tables.lock();
         *tables.clients.entry(work.arrival, work.client) +=
-            Load { written_bytes: weight * written_bytes as u64, ..load(weight) };
+            Load { written_bytes: weight * work.bytes, ..load(weight) };
 
         let step = keys.len().div_ceil(KEYS_MAX).max(1);
         for key in keys.iter().skip(sample.random as usize % step).step_by(step) {
-            // A key's first sample counts once. Otherwise any sampled key of a busy store would
-            // look hot.
             let total = tables.busy_keys.entry(work.arrival, truncate(key));
-            *total += load(if total.weight() == 0 { 1 } else { weight * step as u64 });
+            *total += load(credible(weight * step as u64, total));
         }
     }
 
-    /// Records the processing time of a sampled request.
-    pub(super) fn on_served(&self, now: Duration, sample: Sample, client: Client, process_us: u64) {
-        let process_us = process_us * u64::from(sample.weight);
-        self.tables.lock().clients.entry(now, client).process_us += process_us;
+    /// Records the cost of a request that was sampled, or that is a costly read.
+    pub(super) fn on_served(&self, now: Duration, call: &Call, read_bytes: usize, process_us: u64) {
+        let weight = match call.sample {
+            Some(sample) if !is_costly(call, read_bytes, process_us) => u64::from(sample.weight),
+            _ => 1,
+        };
+        let cost = |count: u64| Load {
+            read_bytes: count * read_bytes as u64,
+            process_us: count * process_us,
+            ..Load::default()
+        };
+
+        let mut tables = self.tables.lock();
+        *tables.clients.entry(now, call.work.client) += cost(weight);
+        if let Some(name) = call.name().filter(|_| call.lane != Lane::Write) {
+            let total = tables.costly_reads.entry(now, truncate(name));
+            let reads = credible(weight, total);
+            *total += Load { reads, ..cost(reads) };
+        }
     }
 
-    /// Records the locks and conflicts in an error response. These are not sampled.
+    /// Records the locks and conflicts in a response. These are not sampled.
     #[cold]
-    pub(super) fn on_error(&self, now: Duration, work: &Work, response: &dyn Any) {
+    pub(super) fn on_failure(&self, now: Duration, call: &Call, content: Content<'_>) {
+        let work = &call.work;
         let on_lock = |lock: &LockInfo| {
             let holder = lock.shared_lock_infos.first().unwrap_or(lock);
             self.on_lock_wait(now, work, &lock.key, holder.lock_version);
         };
-        if let Some(coprocessor::Response { locked: Some(lock), .. }) = response.downcast_ref() {
-            on_lock(lock);
-        }
-
-        for error in key_errors(response).take(KEYS_MAX) {
+        let on_error = |error: &KeyError| {
             if let Some(lock) = &error.locked {
                 on_lock(lock);
             } else if let Some(conflict) = &error.conflict {
@@ -149,10 +165,21 @@ impl Profile {
             } else if let Some(deadlock) = &error.deadlock {
                 self.on_conflict(now, work, &deadlock.lock_key);
             }
+        };
+
+        match content {
+            Content::Data(_) | Content::Failure => {}
+            Content::Locked(lock) => on_lock(lock),
+            Content::NotSwapped => self.on_conflict(now, work, call.name().unwrap_or_default()),
+            Content::KeyErrors(errors) => errors.iter().take(KEYS_MAX).for_each(on_error),
+            Content::Pairs(pairs) => {
+                let errors = pairs.iter().filter_map(|pair| pair.error.as_deref());
+                errors.take(KEYS_MAX).for_each(on_error);
+            }
         }
     }
 
-    /// Records a write conflict, a deadlock or a failed compare-and-swap.
+    /// Records a write conflict, a deadlock, a failed comparison or a failed validation.
     pub(super) fn on_conflict(&self, now: Duration, work: &Work, key: &[u8]) {
         let mut tables = self.tables.lock();
         tables.contended_keys.entry(now, truncate(key)).conflicts += 1;
@@ -204,10 +231,18 @@ impl Profile {
         StoreProfile {
             busy_keys: tables.busy_keys.heaviest(now, &shows_key).map(key).collect(),
             contended_keys: tables.contended_keys.heaviest(now, &shows_key).map(key).collect(),
+            costly_reads: tables.costly_reads.heaviest(now, &shows_key).map(key).collect(),
             clients: tables.clients.heaviest(now, &shows_client).map(client).collect(),
             slow_requests: Vec::new(),
         }
     }
+}
+
+/// Limits the `weight` of a sample by the `total` that its key has so far. On a busy store, any key
+/// that is sampled once or twice would otherwise look hot.
+fn credible(weight: u64, total: &Load) -> u64 {
+    const GROWTH_MAX: u64 = 8;
+    weight.min(1 + GROWTH_MAX * (total.reads + total.writes))
 }
 
 /// Copies the start of a key. The original may share the buffer of a large request.
@@ -215,21 +250,7 @@ pub(crate) fn truncate(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
 }
 
-/// Returns the key errors of a response that can report a lock or a conflict.
-fn key_errors(response: &dyn Any) -> Box<dyn Iterator<Item = &KeyError> + '_> {
-    if let Some(PrewriteResponse { errors, .. }) = response.downcast_ref() {
-        Box::new(errors.iter())
-    } else if let Some(PessimisticLockResponse { errors, .. }) = response.downcast_ref() {
-        Box::new(errors.iter())
-    } else if let Some(FlushResponse { errors, .. }) = response.downcast_ref() {
-        Box::new(errors.iter())
-    } else if let Some(GetResponse { error, .. }) = response.downcast_ref() {
-        Box::new(error.as_deref().into_iter())
-    } else if let Some(BatchGetResponse { pairs, .. }) = response.downcast_ref() {
-        Box::new(pairs.iter().filter_map(|pair| pair.error.as_deref()))
-    } else if let Some(ScanResponse { pairs, .. }) = response.downcast_ref() {
-        Box::new(pairs.iter().filter_map(|pair| pair.error.as_deref()))
-    } else {
-        Box::new(std::iter::empty())
-    }
+/// Returns whether a request is a read that is counted without sampling.
+pub(super) fn is_costly(call: &Call, read_bytes: usize, process_us: u64) -> bool {
+    call.lane != Lane::Write && (read_bytes >= COSTLY_BYTES || process_us >= COSTLY_MICROS)
 }

@@ -58,12 +58,7 @@ use tonic::Status;
 use types::{RegionError, limits};
 
 use super::time_slice::TimeSlice;
-use crate::kv::{
-    KvService,
-    call::{Call, KvRequest},
-    errors::ErrorResponse,
-    feedback,
-};
+use crate::kv::{KvService, call::Call, errors::ErrorResponse, feedback, request::KvRequest};
 
 /// The size of the messages that a stream reads ahead. It holds about 10,000 reads.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
@@ -319,7 +314,7 @@ impl BatchCommands {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
                     match view.as_ref().and_then(|view| self.kv.try_raw_get(view, &get)) {
                         Some(reply) => {
-                            self.kv.sample(KvMethod::RawGet, &get, now);
+                            self.kv.on_inline_get(&get, &reply, now);
                             self.kv.latency().count_errors(&reply);
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;

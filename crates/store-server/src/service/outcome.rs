@@ -1,46 +1,99 @@
-//! Classifies the responses to key-value RPCs, so that failed requests can be counted.
+//! Classifies the responses to key-value RPCs, for the counts of failed requests and the profile.
+
+use std::{borrow::Borrow, slice};
 
 use proto::{coprocessor, kvrpcpb::*};
 
 use crate::kv::errors::ErrorResponse;
 
-/// A response that may report a failure other than a region error.
+/// The response to a key-value RPC.
 pub(crate) trait Outcome: ErrorResponse {
-    /// Returns whether the response has a key error or an error message.
-    fn has_other_error(&self) -> bool;
+    fn content(&self) -> Content<'_>;
 }
 
+/// What a response holds, apart from a region error.
+#[derive(Clone, Copy)]
+pub(crate) enum Content<'a> {
+    /// A success, with the size of the data that was read.
+    Data(usize),
+    /// The pairs that were read. A pair can hold an error instead of a value.
+    Pairs(&'a [KvPair]),
+    /// At least one key error.
+    KeyErrors(&'a [KeyError]),
+    /// The lock that has stopped a coprocessor request.
+    Locked(&'a LockInfo),
+    /// An error that has only a message.
+    Failure,
+    /// A compare-and-swap that has found another value. That is not an error.
+    NotSwapped,
+}
+
+impl<'a> Content<'a> {
+    /// Returns whether the response has a key error or an error message.
+    pub(crate) fn is_error(self) -> bool {
+        match self {
+            Content::Data(_) | Content::NotSwapped => false,
+            Content::Pairs(pairs) => pairs.iter().any(|pair| pair.error.is_some()),
+            Content::KeyErrors(_) | Content::Locked(_) | Content::Failure => true,
+        }
+    }
+
+    /// Returns the size of the data that was read.
+    pub(crate) fn bytes(self) -> usize {
+        match self {
+            Content::Data(bytes) => bytes,
+            Content::Pairs(pairs) => pairs.iter().map(|it| it.key.len() + it.value.len()).sum(),
+            _ => 0,
+        }
+    }
+
+    fn or_message(self, error: &str) -> Content<'a> {
+        if error.is_empty() { self } else { Content::Failure }
+    }
+
+    fn or_error(self, error: Option<&'a impl Borrow<KeyError>>) -> Content<'a> {
+        error.map_or(self, |error| Content::KeyErrors(slice::from_ref(error.borrow())))
+    }
+}
+
+const DONE: Content<'static> = Content::Data(0);
+
 macro_rules! outcomes {
-    ($($($response:ty),+ => |$this:ident| $has_error:expr;)*) => {$($(
+    ($($($response:ty),+ => |$this:ident| $content:expr;)*) => {$($(
         impl Outcome for $response {
-            fn has_other_error(&self) -> bool {
+            fn content(&self) -> Content<'_> {
                 let $this = self;
-                $has_error
+                $content
             }
         }
     )+)*};
 }
 
 outcomes! {
-    RawGetResponse, RawPutResponse, RawBatchPutResponse, RawDeleteResponse, RawBatchDeleteResponse,
-    RawDeleteRangeResponse, RawGetKeyTtlResponse, RawCasResponse, RawChecksumResponse,
+    RawGetResponse => |this| Content::Data(this.value.len()).or_message(&this.error);
+    RawCasResponse => |this| {
+        let is_mismatch = !this.succeed && this.region_error.is_none();
+        if is_mismatch { Content::NotSwapped } else { DONE }.or_message(&this.error)
+    };
+    RawPutResponse, RawBatchPutResponse, RawDeleteResponse, RawBatchDeleteResponse,
+    RawDeleteRangeResponse, RawGetKeyTtlResponse, RawChecksumResponse,
     RawCoprocessorResponse, UnsafeDestroyRangeResponse, DeleteRangeResponse, MvccGetByKeyResponse,
     MvccGetByStartTsResponse, PhysicalScanLockResponse,
     PrepareFlashbackToVersionResponse, FlashbackToVersionResponse,
-    GetLockWaitInfoResponse => |this| !this.error.is_empty();
-    GetResponse, CommitResponse, BatchRollbackResponse, CleanupResponse, CheckTxnStatusResponse,
+    GetLockWaitInfoResponse => |this| DONE.or_message(&this.error);
+    GetResponse => |this| Content::Data(this.value.len()).or_error(this.error.as_ref());
+    BufferBatchGetResponse => |this| Content::Pairs(&this.pairs).or_error(this.error.as_ref());
+    CommitResponse, BatchRollbackResponse, CleanupResponse, CheckTxnStatusResponse,
     TxnHeartBeatResponse, CheckSecondaryLocksResponse, ResolveLockResponse,
-    ScanLockResponse, BufferBatchGetResponse => |this| this.error.is_some();
-    PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse,
-    FlushResponse, SplitRegionResponse => |this| !this.errors.is_empty();
-    BroadcastTxnStatusResponse => |_this| false;
-    BatchGetResponse, ScanResponse => |this| this.pairs.iter().any(|pair| pair.error.is_some());
-    RawBatchGetResponse => |this| is_error(&this.pairs);
-    RawScanResponse, RawBatchScanResponse => |this| is_error(&this.kvs);
-    coprocessor::Response => |this| !this.other_error.is_empty() || this.locked.is_some();
-}
-
-/// Returns whether the pairs of a raw read are the single pair that carries an error.
-fn is_error(pairs: &[KvPair]) -> bool {
-    pairs.first().is_some_and(|pair| pair.error.is_some())
+    ScanLockResponse => |this| DONE.or_error(this.error.as_ref());
+    PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse, FlushResponse,
+    SplitRegionResponse
+        => |this| if this.errors.is_empty() { DONE } else { Content::KeyErrors(&this.errors) };
+    BroadcastTxnStatusResponse => |_this| DONE;
+    BatchGetResponse, ScanResponse, RawBatchGetResponse => |this| Content::Pairs(&this.pairs);
+    RawScanResponse, RawBatchScanResponse => |this| Content::Pairs(&this.kvs);
+    coprocessor::Response => |this| match &this.locked {
+        Some(lock) => Content::Locked(lock),
+        None => Content::Data(this.data.len()).or_message(&this.other_error),
+    };
 }

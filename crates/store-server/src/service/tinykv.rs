@@ -18,12 +18,7 @@ use rpc::{convert, methods::KvMethod};
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use crate::kv::{
-    KvService,
-    call::{Call, KvRequest},
-    errors::ErrorResponse,
-    txn::OnMissing,
-};
+use crate::kv::{KvService, call::Call, errors::ErrorResponse, request::KvRequest, txn::OnMissing};
 
 /// A store's implementation of the TinyKV course API.
 #[derive(Clone, Debug)]

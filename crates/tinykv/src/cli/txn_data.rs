@@ -102,6 +102,8 @@ async fn swap(
     let previous = txn.get(key.clone()).await?;
     if previous == *expected {
         txn.put(key.clone(), new.clone()).await?;
+    } else {
+        txn.report_conflict(key.clone());
     }
     Ok(previous)
 }

@@ -16,7 +16,7 @@ use types::Code;
 use super::{
     CliError, Exit, Format, Global,
     confirm::confirm,
-    data::{Key, block_on, connect_to_keyspace, parse_key},
+    data::{block_on, connect_to_keyspace, parse_key},
     output::{self, Align},
 };
 
@@ -24,7 +24,8 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The stores always keep this data, for clients of any kind. Reads and writes are estimated \
-         from samples, and a scan counts as a read of its start key."
+         from samples. A scan counts as a read of its prefix. A client's row sums the connections \
+         of its host, and shows the address of the heaviest one."
 )]
 pub(super) struct TopArgs {
     /// Number of rows in each list.
@@ -79,9 +80,9 @@ enum LocksAction {
          The number in TiDB's prefix [table 114 row] is the ID of a table or of a partition. Look it \
          up in information_schema.tables and information_schema.partitions.")]
 pub(super) struct DuArgs {
-    /// Measure only the keys with this prefix.
-    #[arg(value_parser = parse_key)]
-    prefix: Option<Key>,
+    /// Measure only the keys with this prefix, which may be one that the command has printed.
+    #[arg(value_parser = |text: &str| parse_key(text).map(|_| text.to_owned()))]
+    prefix: Option<String>,
     /// Number of prefixes to show.
     #[arg(long, value_name = "N", default_value = "20", value_parser = value_parser!(u16).range(1..=2000))]
     limit: u16,
@@ -173,8 +174,10 @@ async fn end(global: &Global, start_ts: u64) -> Result<(), CliError> {
 pub(super) fn du(global: &Global, args: DuArgs) -> Result<(), CliError> {
     block_on(async {
         let Target { monitor, keyspace, .. } = connect(global, args.keyspace.as_deref()).await?;
-        let prefix = args.prefix.map(|Key(prefix)| prefix).unwrap_or_default();
-        let mut scan = SpaceScan::new(monitor.keys.state.api_mode, keyspace, prefix);
+        let mut scan = SpaceScan::new(&monitor.keys, keyspace, &args.prefix.unwrap_or_default())
+            .map_err(|reason| {
+                CliError::new(Code::InvalidRequest, format!("invalid prefix: {reason}"))
+            })?;
 
         let progress =
             if global.quiet { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
@@ -224,9 +227,11 @@ fn aligned(table: &Table) -> String {
         return format!("{}\n{}\n", table.title, table.if_empty);
     }
 
+    // The name comes last, because its width varies most.
+    let order = [table.details(), vec![table.name]].concat();
     let headings: Vec<_> = table.columns.iter().map(|heading| heading.to_uppercase()).collect();
     let align = |index| if table.is_numeric(index) { Align::Right } else { Align::Left };
-    let columns: Vec<_> = headings.iter().map(String::as_str).zip((0..).map(align)).collect();
-    let rows = table.rows.iter().map(|row| row.iter().map(Cell::text).collect());
+    let columns: Vec<_> = order.iter().map(|&index| (&headings[index][..], align(index))).collect();
+    let rows = table.rows.iter().map(|row| order.iter().map(|&index| row[index].text()).collect());
     format!("{}\n{}", table.title, output::table(&columns, rows))
 }

@@ -11,7 +11,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use serde_json::{Value, json};
-use testkit::wire;
+use testkit::{http::send_http, wire};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::{Bytes, KeyRange, TimeStamp, key};
@@ -58,11 +58,61 @@ async fn top_names_the_hot_and_the_contended_key() {
     assert_eq!(top["contended_keys"][0]["conflicts"], 5);
     assert!(top["clients"][0]["client"].as_str().unwrap().contains("127.0.0.1"), "{top}");
     assert!(column(&top["slow_requests"], "key").to_string().contains("counter"), "{top}");
+    let slow = top["slow_requests"].as_array().unwrap();
+    let prewrites = slow.iter().filter(|it| it["method"] == "KvPrewrite" && it["key"] == "counter");
+    assert!(prewrites.count() <= 1, "repeats should share a row: {top}");
 
     // Neither a terminal nor a browser may interpret a key.
     assert!(tinykv(&cluster, &["top", "-o", "table"]).contains(r"<b>hot\x1b[2J"));
-    let page = page_with(&cluster.endpoints()[0], "/heatmap", &[r"hot\x1b[2J", "counter"]).await;
+    let page = page_with(&cluster.endpoints()[0], "/workload", &[r"hot\x1b[2J", "counter"]).await;
     assert!(!page.contains("<b>hot"), "{page}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn top_counts_the_conflicts_that_clients_detect() {
+    let cluster = Cluster::builder().api(ApiMode::V2).in_memory().start().await.unwrap();
+    let client = cluster.patient_client().await;
+
+    for price in 0..3 {
+        let mut loser = client.txn().begin_serializable().await.unwrap();
+        loser.get("price").await.unwrap();
+        put_all(&client, &[("price".to_owned(), price.to_string())]).await;
+        loser.put(format!("receipt/{price}"), "1").await.unwrap();
+        loser.commit().await.unwrap_err();
+    }
+    for _ in 0..2 {
+        assert_ne!(run(&cluster, &["cas", "by-command", "old", "new", "--txn"], b"").0, Some(0));
+    }
+    let swap = r#"{"key":"by-http","expected":"old","value":"new"}"#;
+    let addr = cluster.endpoints()[0].parse().unwrap();
+    let headers = "Host: localhost\r\nContent-Type: application/json\r\n";
+    let response = send_http(addr, "POST", "/api/v1/cas?mode=txn", headers, swap.as_bytes()).await;
+    assert_eq!(response.unwrap().json()["swapped"], false);
+
+    let contended = async || report(&cluster, "top")["contended_keys"].clone();
+    let expected = (json!(["price", "by-command", "by-http"]), json!([3, 2, 1]));
+    let is_complete = |it: &Value| (column(it, "key"), column(it, "conflicts")) == expected;
+    eventually("all conflicts are listed", contended, is_complete).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn top_names_a_large_value_and_a_paged_scan() {
+    let cluster = Cluster::builder().in_memory().start().await.unwrap();
+    let client = cluster.patient_client().await;
+    put_all(&client, &numbered(1000, &"x".repeat(2000))).await;
+    put_all(&client, &[("catalog".to_owned(), "x".repeat(1 << 20))]).await;
+
+    tinykv(&cluster, &["get", "catalog"]);
+    tinykv(&cluster, &["scan", "--prefix", "key/"]);
+
+    let reads = &report(&cluster, "top")["costly_reads"];
+    let bytes_of = |key| {
+        let read = reads.as_array().unwrap().iter().find(|read| read["key"] == key);
+        read.and_then(|read| read["read_bytes"].as_u64())
+    };
+    assert_eq!(bytes_of("catalog"), Some(1 << 20), "{reads}");
+    assert!(bytes_of("key/") > Some(1_900_000), "{reads}");
+    assert_eq!(reads.as_array().unwrap().len(), 2, "{reads}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -227,6 +277,7 @@ async fn reports_keep_keyspaces_apart() {
         assert_eq!(column(&report(&cluster, line)[list], "label"), labels, "{line}");
     }
     assert_eq!(report(&cluster, "du")["total"]["live_keys"], 2);
+    assert!(tinykv(&cluster, &["du", "[shop raw] cart/"]).contains("[shop raw] cart/1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

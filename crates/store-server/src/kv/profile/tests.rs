@@ -1,13 +1,36 @@
 //! Tests the tallies of keys and clients.
 
+use proto::kvrpcpb::RawGetRequest;
 use store_control::admission::Kind;
-use types::TimeStamp;
 
 use super::*;
 
 fn work(port: u16, start_ts: u64, now: Duration) -> Work {
     let client = Client::new(([10, 0, 0, 1], port).into(), None, "");
     Work { start_ts: TimeStamp(start_ts), ..Work::new(client, Kind::New, now) }
+}
+
+fn get(key: &str, now: Duration) -> Call {
+    let request = RawGetRequest { key: key.to_owned().into(), ..RawGetRequest::default() };
+    Call::new(KvMethod::RawGet, &request, now)
+}
+
+#[test]
+fn rare_large_read_is_counted_without_a_sample() {
+    let profile = Profile::default();
+    let now = Duration::ZERO;
+    for number in 0..100_000 {
+        let mut call = get(&format!("user/{}", number % 1000), now);
+        call.sample = profile.sample(now);
+        if call.sample.is_some() {
+            profile.on_served(now, &call, 20, 5);
+        }
+    }
+    profile.on_served(now, &get("catalog", now), 2 << 20, 500);
+
+    let heaviest = &profile.report(now, |_| true, |_| true).costly_reads[0];
+    assert_eq!(heaviest.name, "catalog");
+    assert_eq!(heaviest.load.map(|load| (load.reads, load.read_bytes)), Some((1, 2 << 20)));
 }
 
 #[test]
@@ -18,7 +41,7 @@ fn hot_key_stands_out_among_a_million_others_until_it_expires() {
         let now = Duration::from_micros(50 * number);
         let Some(sample) = profile.sample(now) else { continue };
         let key = if number % 20 == 0 { "hot".to_owned() } else { number.to_string() };
-        profile.on_request(sample, &work(1, 0, now), Lane::Read, &[&key.into()], 0);
+        profile.on_request(sample, &get(&key, now), Keys::One(&key.into()));
         samples += 1;
     }
     assert!(samples < 7000, "{samples}");
