@@ -2,12 +2,14 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 
 use crate::{
     cluster::Cluster,
+    faults::{self, Scenario},
     programs::{self, BUILD_TIMEOUT, Engine, Profile},
     run::{Command, Executed, cargo, stream, stream_all, tests_passed, with_timeout},
+    suites::Budget,
     tidy,
 };
 
@@ -101,32 +103,21 @@ fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Execute
     Ok(Executed::new(passed, description).with_skips(&skips))
 }
 
-/// Lints the `rocksdb` feature, and runs the engine conformance tests and the fsync failure tests on
-/// RocksDB.
-pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
-    // Share RocksDB's build with the binary of the fault suites.
-    let mut clippy = cargo(root, BUILD_TIMEOUT);
-    clippy.args(["clippy", "--profile=quick", "--all-targets", "--features", "rocksdb"]);
-    clippy.args(["-p", "engine", "-p", "storage", "-p", "config", "--", "-D", "warnings"]);
-    stream(&mut clippy)?;
+/// Lints the `rocksdb` feature, runs the tests that use RocksDB, and crashes a store on it.
+pub(crate) fn rocksdb(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
+    const CRASHES: u64 = 10;
 
-    let contract = ["-p", "engine", "--features", "rocksdb,testing"].as_slice();
-    let store = ["-p", "storage", "--features", "rocksdb", "--test", "it", "on_rocksdb"].as_slice();
-    let mut passed = 0;
-    let mut on_rocksdb = 0;
-    for tests in [contract, store] {
-        let mut command = cargo(root, BUILD_TIMEOUT);
-        command.args(["test", "--profile=quick"]).args(tests);
-        let output = stream(&mut command)?;
-        let is_on_rocksdb = |line: &&str| line.contains("rocksdb") && line.ends_with("... ok");
-        let found = output.lines().filter(is_on_rocksdb).count();
-        if found == 0 {
-            bail!("no test with rocksdb in its name passed, so RocksDB was not tested");
-        }
-        passed += tests_passed(&output)?;
-        on_rocksdb += found;
+    // Both commands select the same packages, so that they share RocksDB's build.
+    let selection = ["--profile=quick", "-p", "engine", "-p", "storage", "--features", "rocksdb"];
+    let mut clippy = cargo(root, BUILD_TIMEOUT);
+    stream(clippy.arg("clippy").args(selection).args(["--all-targets", "--", "-D", "warnings"]))?;
+    let mut test = cargo(root, BUILD_TIMEOUT);
+    let passed = tests_passed(&stream(test.arg("test").args(selection).arg("rocksdb"))?)?;
+
+    for scenario in [Scenario::Kill, Scenario::PowerCut] {
+        faults::store(root, scenario, Engine::RocksDb, Budget { amount: CRASHES, ..budget })?;
     }
-    Ok(Executed::new(passed, format!("engine tests, {on_rocksdb} of them on RocksDB")))
+    Ok(Executed::new(passed, format!("tests on RocksDB, {CRASHES} kills and {CRASHES} power cuts")))
 }
 
 /// Lints `dev/raft-interop`, and runs `seeds` simulations of groups that mix our Raft with raft-rs.

@@ -1,7 +1,7 @@
 //! Development tasks, run with `cargo xtask`.
 //!
 //! - `ci` runs the checks that every change must pass.
-//! - `release-run` runs all suites before a release, and records their results.
+//! - `release-run` runs the suites before a release, and records their results.
 //! - `tidy` checks repository conventions that the compiler does not.
 //! - `clients` runs third-party TiKV clients against tinykv.
 //! - `figures` runs the benchmarks, and generates the manual's tables from the results.
@@ -55,7 +55,7 @@ struct Cli {
 enum Command {
     /// Run the checks that every change must pass.
     Ci(ci::CiArgs),
-    /// Run all suites on release builds, and record their results. Fails if one is skipped.
+    /// Run the suites on release builds, and record their results. Fails if one is skipped.
     #[command(alias = "campaign")]
     ReleaseRun(release_run::ReleaseRunArgs),
     /// Check repository conventions, for example that crate dependencies and on-disk formats match

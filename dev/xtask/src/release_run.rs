@@ -1,4 +1,4 @@
-//! `cargo xtask release-run`: runs all suites on release builds, and records each result in a
+//! `cargo xtask release-run`: runs the suites on release builds, and records each result in a
 //! [`Log`]. A failed suite does not stop the others. A skip fails the run, unless `--allow-skip`
 //! names the suite.
 //!

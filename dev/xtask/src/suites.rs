@@ -48,8 +48,10 @@ pub(crate) enum Trigger {
     Rotation,
     /// If the run has time to spare, as the nightly one does.
     Nightly,
-    /// Only with `--only`.
+    /// Only with `--only`. The release run includes the suite.
     Never,
+    /// Only with `--only`, also in a release run, because the suite needs the machine for hours.
+    Separate,
 }
 
 /// How a suite shares the machine. A run starts the lanes in this order.

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde::{Deserialize, Serialize};
 
-use crate::suites::{self, Budget, Outcome, SUITES, Suite};
+use crate::suites::{self, Budget, Outcome, SUITES, Suite, Trigger};
 
 /// An open log, which no other run can use at the same time.
 pub(super) struct Log {
@@ -55,7 +55,10 @@ pub(super) struct Record {
 
 impl Plan {
     pub(super) fn suites(&self) -> anyhow::Result<Vec<&'static Suite>> {
-        if self.only.is_empty() { Ok(SUITES.iter().collect()) } else { suites::named(&self.only) }
+        if !self.only.is_empty() {
+            return suites::named(&self.only);
+        }
+        Ok(SUITES.iter().filter(|suite| suite.trigger != Trigger::Separate).collect())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::*;
-use crate::{git::git, suites::SUITES};
+use crate::git::git;
 
 struct Checkout(tempfile::TempDir);
 
@@ -135,7 +135,9 @@ fn suites_share_the_time_above_their_minimum() {
 }
 
 #[test]
-fn shortest_run_is_planned_for_at_most_four_hours() {
-    let minutes = estimate_minutes(&Vec::from_iter(SUITES), |suite| suite.short);
-    assert!(minutes <= 240, "{minutes}");
+fn shortest_run_is_planned_for_at_most_three_hours() {
+    let (only, allow_skip) = (Vec::new(), Vec::new());
+    let plan = Plan { only, allow_skip, minutes: Some(0), scale: 0.0, from: 1, seed: 1 };
+    let minutes = estimate_minutes(&plan.suites().unwrap(), |suite| suite.short);
+    assert!(minutes <= 180, "{minutes}");
 }

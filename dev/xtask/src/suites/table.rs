@@ -5,7 +5,7 @@ use super::{
     Lane::{Alone, Background, Setup},
     Prerequisite::{History, Program, Root, Variable},
     Suite,
-    Trigger::{Always, Never, Nightly, Rotation},
+    Trigger::{Always, Never, Nightly, Rotation, Separate},
 };
 use crate::{
     bank, browser, checks, clients, course, downstream,
@@ -132,16 +132,8 @@ pub(crate) const SUITES: &[Suite] = &[
         let budget = Budget { amount: faults::CLUSTER_KILLS_MIN, ..budget };
         faults::cluster_with(root, budget, Some("--slow-reads"))
     }),
-    Suite::new("rocksdb", Nightly, 8, "engine tests on RocksDB", |root, _| checks::rocksdb(root)),
-    Suite::new("kill-rocksdb", Nightly, 4, "kill -9 on RocksDB", |root, budget| {
-        faults::store(root, Scenario::Kill, Engine::RocksDb, budget)
-    })
-    .scaled(20, 200, 8),
-    Suite::new("power-cut-rocksdb", Nightly, 1, "power cuts on RocksDB", |root, budget| {
-        faults::store(root, Scenario::PowerCut, Engine::RocksDb, budget)
-    })
-    .scaled(20, 100, 5)
-    .needs(&[Root]),
+    Suite::new("rocksdb", Nightly, 8, "engine tests and crashes on RocksDB", checks::rocksdb)
+        .needs(&[Root]),
     Suite::new("fuzz", Never, 10, "the parsers", |root, budget| fuzz::run(root, budget.amount))
         .scaled(10, 300, 40)
         .needs(&[Program("cargo-fuzz")])
@@ -191,9 +183,14 @@ pub(crate) const SUITES: &[Suite] = &[
     .scaled(1, 30, 15)
     .needs(&[History]),
     Suite::new("emptied-regions", Never, 5, "mass merges", faults::emptied_regions).lane(Alone),
-    Suite::new("gates", Never, 71, "the benchmarks", |root, _| figures::suite(root))
+    Suite::new("gates", Separate, 95, "the benchmarks", |root, _| figures::suite(root))
         .needs(&[Root, Program("go"), Program("mysql"), Program("psql"), Variable(tidb::SERVER)])
         .lane(Alone),
+    Suite::new("soak", Separate, 130, "two hours of load and faults", |root, _| {
+        go_clients::soak(root)
+    })
+    .needs(&[Program("go")])
+    .lane(Alone),
     Suite::new("sim-etcd", Nightly, 0, "simulated etcd clients", |root, budget| {
         simulator::seeds(root, World::Etcd, budget)
     })
