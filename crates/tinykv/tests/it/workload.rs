@@ -70,7 +70,8 @@ async fn top_names_the_hot_and_the_contended_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn top_counts_the_conflicts_that_clients_detect() {
-    let cluster = Cluster::builder().api(ApiMode::V2).in_memory().start().await.unwrap();
+    let builder = Cluster::builder().configure(|config| config.http.data_api = true);
+    let cluster = builder.api(ApiMode::V2).in_memory().start().await.unwrap();
     let client = cluster.patient_client().await;
 
     for price in 0..3 {
