@@ -129,7 +129,7 @@ test("a split appears, and its key stays text", async () => {
 test("locks and waits appear", async () => {
   const lock = `begin pessimistic\nput ${HOSTILE} value\n`;
   cluster.background(["shell", "--txn"], lock);
-  await shows(tabs.transactions, "#locks td.key", HOSTILE);
+  await shows(tabs.transactions, "#locks .key", HOSTILE);
   cluster.background(["shell", "--txn", "--keep-going", "--timeout", "5m"], lock.repeat(50));
   await shows(tabs.transactions, "#waits .edge text", "</script>");
 });
