@@ -54,7 +54,7 @@ async fn transactions_read_snapshots_and_commit_atomically() {
             let committed_at = first.commit().await.unwrap().unwrap();
             assert_eq!(earlier.scan(all.clone(), 10).await.unwrap(), []);
             let mut second = txns.begin().await.unwrap();
-            assert!(committed_at < second.start_ts());
+            assert!(committed_at <= second.start_ts());
             second.delete("b").await.unwrap();
             second.insert("d", "4").await.unwrap();
             assert_eq!(second.get("a").await.unwrap(), Some("1".into()));
