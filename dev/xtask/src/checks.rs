@@ -107,7 +107,7 @@ fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Execute
 pub(crate) fn rocksdb(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     const CRASHES: u64 = 10;
 
-    // Both commands select the same packages, so that they share RocksDB's build.
+    // Both commands select the same packages, so that ccache can reuse RocksDB's objects.
     let selection = ["--profile=quick", "-p", "engine", "-p", "storage", "--features", "rocksdb"];
     let mut clippy = cargo(root, BUILD_TIMEOUT);
     stream(clippy.arg("clippy").args(selection).args(["--all-targets", "--", "-D", "warnings"]))?;

@@ -2,7 +2,7 @@
 //!
 //! `catalog.rs` defines the figures, `tools.rs` runs the programs that measure them, and
 //! `results.rs` keeps each result with its commit. `pages.rs` generates the tables from those
-//! results. Only a full-scale run of a committed release build is ever published. The release run
+//! results. Only a full-scale run of a committed release build is ever published. The suite `gates`
 //! compares each figure with a fixed value in `floors.rs`, and never with an earlier result.
 
 mod catalog;

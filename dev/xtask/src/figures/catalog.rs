@@ -1,6 +1,6 @@
 //! The published figures: how each one is measured and labelled. `floors.rs` judges them.
 //!
-//! The benchmarks take a third of the shortest release run, so add only figures that a reader needs.
+//! Each release waits over an hour for the benchmarks, so add only figures that a reader needs.
 
 /// The size and duration of the benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
