@@ -41,7 +41,6 @@ SUITES = {
 TIMING_DEPENDENT = {
     "ddl/db_partition",
     "explain_easy_stats",
-    "planner/core/integration_partition",
     "planner/core/issuetest/planner_issue",
     "planner/core/rule_join_reorder",
 }

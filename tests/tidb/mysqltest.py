@@ -170,6 +170,9 @@ def render(table: Table, modifiers: dict[str, str]) -> list[str]:
         # After this directive, the .result files show an empty cell as NULL.
         rows = [[replace(cell, modifiers) or "NULL" for cell in row] for row in rows]
     if "sorted_result" in modifiers:
+        # mysql-tester sorts NULL like an empty cell. The first sort breaks that tie, which would
+        # otherwise depend on the order in which the regions respond.
+        rows.sort(key=lambda row: [cell != "NULL" for cell in row])
         rows.sort(key=lambda row: [b"" if cell == "NULL" else encode(cell) for cell in row])
     return ["\t".join(row) for row in [header, *rows]]
 
