@@ -77,7 +77,26 @@ public final class Bank {
 
   /** The value of a key at a moment; empty if there is none. */
   private String read(byte[] key, long at) {
-    return client.get(ByteString.copyFrom(key), at).toStringUtf8();
+    try {
+      return client.get(ByteString.copyFrom(key), at).toStringUtf8();
+    } catch (GrpcException error) {
+      if (!isLockResolverStuck(error)) {
+        throw error;
+      }
+      System.out.println("repeating a read whose lock resolver was stuck on a dead store");
+      return client.get(ByteString.copyFrom(key), at).toStringUtf8();
+    }
+  }
+
+  /**
+   * A call moves to the new leader when its store dies, but its lock resolver keeps the old
+   * connection until the call gives up. A new call has a new resolver.
+   */
+  private static boolean isLockResolverStuck(Throwable error) {
+    while (error.getCause() != null) {
+      error = error.getCause();
+    }
+    return "getKvResolveLockMethod failed without a cause".equals(error.getMessage());
   }
 
   private static ConcreteBackOffer patience() {
