@@ -428,15 +428,16 @@ impl Options {
         if fault.kind == Sickness::Deaf {
             self.store.probe_ticks = 0;
         }
-        // Three clients retry once a second, and a round trip takes seconds. Any window can shrink
-        // to one append, so that append must carry a batch of entries.
+        // Three clients retry a write of 1 KiB once a second, and a round trip takes up to three
+        // seconds. Any window can shrink to one append, so that append must carry all those writes
+        // and the entries of the transactions.
         if fault.service() == Service::Slow || fault.kind == Sickness::SlowNetwork {
-            self.store.core.max_message_bytes = 8 << 10;
+            self.store.core.max_message_bytes = 16 << 10;
             self.client_timeout = SECOND;
         }
-        // A store notices a slow network after eight seconds, unless it has just started. A symptom
-        // must outlast that difference, as in production.
-        if fault.kind == Sickness::SlowNetwork && fault.scope == Scope::All {
+        // A store reports the median latency of up to ten seconds, so a store with few samples
+        // notices a common slowdown first. A symptom must outlast that lead, as in production.
+        if fault.service() == Service::Slow && fault.scope == Scope::All {
             self.schedule.sick_store_time = ScheduleConfig::default().sick_store_time;
         }
         if fault.is_harmless() {

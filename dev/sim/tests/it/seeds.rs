@@ -12,7 +12,7 @@ use sim::{
     etcd::Etcd,
     mutants,
     raft::RaftGroup,
-    runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
+    runner::{self, EngineKind, Mode, Scope, Seeds, Settings, Sickness, Simulation},
     store::{Feeds, Idle, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
@@ -125,6 +125,18 @@ fn cluster_serves_with_each_kind_of_sick_store() {
         let run = Stores::run(seed, settings);
         assert!(run.violation.is_none(), "seed {seed}, {sickness:?}: {:?}", run.violation);
         assert!(run.counts["liveness_rounds"] > 1, "seed {seed} ran too few rounds");
+    }
+}
+
+/// In these seeds, a store that has just started notices the slowdown before the others. In the
+/// last one, an fsync takes almost three seconds.
+#[test]
+fn equally_slow_stores_keep_leading_and_serving() {
+    let sickness = Some(Sickness::SlowDisk);
+    let settings = Settings { sickness, scope: Some(Scope::All), ..Stores::DEFAULT_SETTINGS };
+    for seed in [90, 174, 273_244_501_833_884, 2110] {
+        let run = Stores::run(seed, settings);
+        assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
     }
 }
 
