@@ -75,11 +75,16 @@ impl World {
         live.any(|found| overlaps(&suspect, &found.region.range))
     }
 
-    /// Returns true if the region has at least two voters outside `machine`, and all are intact.
+    /// Returns true if the region has a quorum of at least two voters outside `machine`, and all are
+    /// intact.
     fn has_intact_copies(&self, region: &Region, machine: MachineId) -> bool {
         let store = self.harness.stores[machine];
         let mut others = region.peers.iter().filter(|it| is_voter(it) && it.store_id != store);
-        others.clone().count() >= 2 && others.all(|peer| self.is_intact(region, peer))
+
+        // A joint configuration may need this replica although two other voters exist.
+        region.has_quorum(|peer| peer.store_id != store)
+            && others.clone().count() >= 2
+            && others.all(|peer| self.is_intact(region, peer))
     }
 
     /// Returns true if the store of `peer` is running, and has an intact replica of `region`.
