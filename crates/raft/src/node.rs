@@ -608,6 +608,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn append_entry(&mut self, kind: EntryKind, data: Bytes) -> u64 {
         let index = self.log.last_index() + 1;
         self.log.push(Entry { term: self.term, index, kind, data });
+
+        // A group may hibernate before its next tick, and keep a sample from long ago.
+        self.finish_latency_sample();
         if let Role::Leader(leader) = &mut self.role {
             leader.append_times.record(index, self.now);
             leader.follower_latency.on_append(index, self.now);

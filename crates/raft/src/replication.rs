@@ -394,7 +394,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn tick_leader(&mut self) {
         self.tick_snapshots();
         self.tick_transfer();
-        self.tick_follower_latency();
+        self.finish_latency_sample();
         self.tick_quorum_check();
         self.tick_heartbeat();
     }

@@ -130,7 +130,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Completes the leader's latency sample once the followers have persisted its entry.
-    pub(crate) fn tick_follower_latency(&mut self) {
+    pub(crate) fn finish_latency_sample(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let Some((index, appended_at)) = leader.follower_latency.sample else { return };
         if self.have_followers_persisted(leader, index)

@@ -122,3 +122,33 @@ fn slow_followers_do_not_excuse_a_stalled_leader_for_long() {
     }
     assert_ne!(slow.group.leader(), Some(leader));
 }
+
+#[test]
+fn follower_outage_before_hibernation_does_not_excuse_a_stalled_leader() {
+    let mut slow = SlowGroup::new(&[1; 3]);
+    let leader = slow.stable_leader();
+    let follower = leader % 3 + 1;
+    slow.group.crash(follower);
+    slow.disks[follower as usize - 1] = Disk { fsync_ticks: 1, syncing: 0, queued: 0 };
+    for _ in 0..50 {
+        slow.tick();
+    }
+
+    // The follower catches up, and the leader gets no tick before its next write.
+    let group = &mut slow.group;
+    group.start(follower);
+    group.node(leader).propose("write".into()).unwrap();
+    for _ in 0..Config::new(leader).heartbeat_ticks {
+        group.node(leader).tick();
+    }
+    group.stabilize(&[]);
+    assert_eq!(group.node(follower).last_index(), group.node(leader).last_index());
+
+    group.machine(leader).is_stalled = true;
+    group.node(leader).propose("write".into()).unwrap();
+    for _ in 0..3 * Config::new(leader).election_ticks {
+        group.stabilize(&[]);
+        group.node(leader).tick();
+    }
+    assert_eq!(group.leader(), None);
+}
