@@ -14,7 +14,9 @@ use types::{KeyRange, sometimes};
 use super::{
     Core,
     damage::Hole,
-    planner::{Conditions, Job, Load, Plan, Planner, sweeping_runs_max, upper_runs_max},
+    planner::{
+        Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, sweeping_runs_max, upper_runs_max,
+    },
     rate::{Debt, Meter, excess_runs},
     runs::Runs,
     space::Purpose,
@@ -360,6 +362,7 @@ impl Core {
             sweeping_runs_max: self.sweeping_runs_max(cf),
             spare_bytes: self.spare_bytes(),
             reclamation_bytes: self.space.spare_bytes(Purpose::Reclamation),
+            small_output_bytes: self.space.scaled(SMALL_OUTPUT_BYTES),
             has_slices: self.has_slices(),
             may_convert: self.needs_conversion(cf) && self.compactor.take_conversion_permit(load),
             step_ssts: width.parts,

@@ -131,6 +131,8 @@ pub(super) struct Conditions<'a> {
     pub(super) spare_bytes: u64,
     /// The larger space that compactions may use in order to remove garbage.
     pub(super) reclamation_bytes: u64,
+    /// [`SMALL_OUTPUT_BYTES`], or less on a small disk.
+    pub(super) small_output_bytes: u64,
     /// Whether the manifest can record slices that cover only part of an SST.
     pub(super) has_slices: bool,
     /// Whether an SST may be rewritten only to change its format or its encryption key.
@@ -243,7 +245,7 @@ impl Planner {
         let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
         let is_reclaiming = job.purpose == Purpose::Reclamation;
         let spare_bytes = if is_reclaiming { now.reclamation_bytes } else { now.spare_bytes };
-        let fits = needed <= spare_bytes.max(SMALL_OUTPUT_BYTES);
+        let fits = needed <= spare_bytes.max(now.small_output_bytes);
         self.lacks_space |= !fits;
         Ok(fits.then_some(job))
     }
@@ -311,7 +313,7 @@ impl Planner {
         }
 
         // Otherwise merge the newest runs if enough of them are small.
-        let small_bytes = small_bytes.min(now.spare_bytes.max(SMALL_OUTPUT_BYTES) / 4);
+        let small_bytes = small_bytes.min(now.spare_bytes.max(now.small_output_bytes) / 4);
         match count_fitting(sizes.iter().rev().copied(), small_bytes) {
             small @ TIER_RUNS_MIN.. => self.admit(best_job(small), now),
             _ => Ok(None),

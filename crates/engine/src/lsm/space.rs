@@ -81,6 +81,14 @@ impl Space {
         }
     }
 
+    /// Returns `bytes`, reduced like the reserves if the disk is small.
+    pub(super) fn scaled(&self, bytes: u64) -> u64 {
+        match self.fs.space(&self.dir) {
+            (0, _) => bytes,
+            (capacity, _) => scale(bytes, capacity),
+        }
+    }
+
     /// Fails with `DiskFull` unless `bytes` bytes may be used for `purpose`.
     pub(super) fn check(&self, purpose: Purpose, bytes: u64) -> Result<()> {
         if self.spare_bytes(purpose) < bytes {
