@@ -60,9 +60,19 @@ impl Storage {
         // A command that was evaluated before the fence stood may still add locks or versions.
         self.inner().executor().latches.drain(range).await;
 
-        let unresolved = KeyRange::new(resolved_below.clone(), "");
+        // Merges can leave many adjacent fences. One scan covers them all, because a request that
+        // times out starts again at the first fence.
+        let mut fenced: Vec<KeyRange> = Vec::new();
         for fence in self.coverage(ctx, flashback, range).await?.fences {
-            let locks = self.first_locks(ctx, &fence.range.intersect(&unresolved)).await?;
+            match fenced.last_mut() {
+                Some(last) if last.end == fence.range.start => last.end = fence.range.end,
+                _ => fenced.push(fence.range),
+            }
+        }
+
+        let unresolved = KeyRange::new(resolved_below.clone(), "");
+        for range in fenced {
+            let locks = self.first_locks(ctx, &range.intersect(&unresolved)).await?;
             if let Some(first) = locks.first() {
                 *resolved_below = first.key.clone();
                 return Ok(locks);

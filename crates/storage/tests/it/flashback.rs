@@ -1,4 +1,4 @@
-//! Tests the race between a flashback's fence and a command that has already been evaluated.
+//! Tests which locks a flashback's first phase reports, also beside a command that is running.
 
 use std::{
     pin::pin,
@@ -69,4 +69,29 @@ fn prepare_reports_the_lock_of_a_running_command() {
     let locks = prepare_beside_prewrite();
     assert_eq!(locks.len(), 1);
     assert_eq!(locks[0].key, KEY);
+}
+
+#[test]
+fn prepare_reports_the_locks_under_all_adjacent_fences_at_once() {
+    let store = Store::with(ApiMode::V2, Arc::new(MemoryEngine::new()), StorageOptions::default());
+    let ctx = store.context(KEY.as_bytes());
+    let keys = [KEY, "x\0\0\0p"];
+    let command = Prewrite {
+        mutations: keys.map(|key| Mutation { key: bytes(key), ..Mutation::default() }).to_vec(),
+        primary: bytes(KEY),
+        start_ts: TimeStamp(20),
+        ..Prewrite::default()
+    };
+    store.release_and_wait(store.storage.txn_write(&ctx, command)).unwrap().unwrap();
+
+    let flashback = Flashback { version: TimeStamp(10), start_ts: TimeStamp(30) };
+    let prepare = |start, end| {
+        let range = KeyRange::new(start, end);
+        let mut resolved_below = Bytes::new();
+        let locks = store.storage.prepare_flashback(&ctx, flashback, &range, &mut resolved_below);
+        Vec::from_iter(store.release_and_wait(locks).unwrap().into_iter().map(|lock| lock.key))
+    };
+    assert_eq!(prepare("x\0\0\0a", "x\0\0\0m"), keys[..1]);
+    assert_eq!(prepare("x\0\0\0m", "x\0\0\0z"), keys[1..]);
+    assert_eq!(prepare("x\0\0\0a", "x\0\0\0z"), keys);
 }
