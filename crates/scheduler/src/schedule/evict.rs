@@ -75,7 +75,7 @@ fn plan_transfer(view: &ClusterView<'_>, id: RegionId) -> Option<Plan> {
 
     // A new leader would send the snapshot again. That is the lesser harm if this leader is sick.
     let from = region.leader?.store_id;
-    let is_sending = view.operators.get(id).is_some_and(|it| it.is_sending(&view.health));
+    let is_sending = view.operators.get(id).is_some_and(|it| it.is_sending(region, &view.health));
     if is_sending && !view.health.is_impaired(from) {
         return None;
     }

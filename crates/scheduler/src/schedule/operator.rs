@@ -344,17 +344,20 @@ impl Operator {
     }
 
     /// Returns whether a leader transfer would probably abort a snapshot that ends soon.
-    pub(crate) fn is_sending(&self, health: &Health<'_>) -> bool {
+    pub(crate) fn is_sending(&self, region: &RegionInfo, health: &Health<'_>) -> bool {
         const SOON: Duration = Duration::from_secs(30);
-        health.now < self.started + SOON && self.is_receiving(health)
+        health.now < self.started + SOON && self.is_receiving(region, health)
     }
 
     /// Returns whether the operator waits for a snapshot at a store that is receiving some. Its own
     /// snapshot may be queued behind those.
-    fn is_receiving(&self, health: &Health<'_>) -> bool {
-        let Some(store) = self.stores_to_fill().next().filter(|_| !self.is_queued) else {
-            return false;
-        };
+    fn is_receiving(&self, region: &RegionInfo, health: &Health<'_>) -> bool {
+        // An operator that resumes an interrupted move has no step that adds its learner.
+        let pending = region.pending_peers.iter();
+        let learners = pending.filter(|peer| peer.role == PeerRole::Learner && self.promotes(peer));
+        let mut stores = self.stores_to_fill().chain(learners.map(|peer| peer.store_id));
+        let Some(store) = stores.next().filter(|_| !self.is_queued) else { return false };
+
         let stats = health.store(store).and_then(|known| known.stats.as_ref());
         stats.is_some_and(|stats| stats.receiving_snapshots > 0)
             && !health.is_heartbeat_overdue(store)

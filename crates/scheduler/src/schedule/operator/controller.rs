@@ -317,7 +317,7 @@ impl Operators {
             // The operator may have ended together with the other operator of its merge.
             let Some(operator) = self.running.get_mut(&id) else { continue };
             operator.next_push = now + PUSH_INTERVAL;
-            if operator.is_receiving(health) {
+            if regions.get(id).is_some_and(|region| operator.is_receiving(region, health)) {
                 operator.progressed_at = now;
             }
 

@@ -100,6 +100,20 @@ fn move_survives_a_split() {
 }
 
 #[test]
+fn resumed_move_waits_for_a_snapshot_that_is_arriving() {
+    let mut cluster = cluster(3, &["1* 2 3"; 3]);
+    let mut info = cluster.start_move();
+    let learner = info.pending_peers[0];
+    cluster.stats(4).receiving_snapshots = 1;
+
+    // The new version cancels the first operator.
+    info.region.epoch.version += 1;
+    cluster.report(info.clone());
+    cluster.pass(11 * 60);
+    assert_eq!(cluster.regions[&info.region.id.0].region.peer_on(StoreId(4)), Some(&learner));
+}
+
+#[test]
 fn move_survives_an_eviction() {
     let mut cluster = cluster(3, &["1* 2 3"; 3]);
     let RegionInfo { region, pending_peers, .. } = cluster.start_move();
