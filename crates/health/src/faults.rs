@@ -10,7 +10,7 @@ use std::{
 
 use client::MemberInfo;
 use serde::{Deserialize, Serialize};
-use types::StoreId;
+use types::{StoreId, health::SLOW_FSYNC};
 
 use crate::{
     Encryption, Finding, Placement, ReportedProblem, StoreCondition,
@@ -218,6 +218,7 @@ impl Faults {
 impl StoreFaults {
     fn problem(&self, id: StoreId, fault: &str) -> Option<Finding> {
         let latency = format::duration(Duration::from_millis(self.disk_latency_ms));
+        let has_fast_fsyncs = Duration::from_millis(self.disk_latency_ms) < SLOW_FSYNC;
         let retire = format!(
             "to retire the disk, run `tinykv stores remove {id}` and keep the store running until \
              it is a tombstone"
@@ -228,6 +229,10 @@ impl StoreFaults {
             "disk_hung" => (
                 format!("hung disk: an fsync has not returned for {latency}"),
                 format!("check the disk and the kernel log; {retire}"),
+            ),
+            "disk_slow" if has_fast_fsyncs => (
+                "slow disk: it has much less throughput than the other stores' disks".to_owned(),
+                format!("check the disk's throughput and what else uses it; {retire}"),
             ),
             "disk_slow" => (
                 format!("slow disk: an fsync takes {latency}"),

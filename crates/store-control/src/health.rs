@@ -231,6 +231,8 @@ impl HealthMonitor {
         report.apply_backlog_bytes = raftstore.apply_backlog_bytes;
         report.is_backlogged = raftstore.is_backlogged;
         report.is_saturated = raftstore.is_saturated;
+        report.is_throughput_low = raftstore.is_throughput_low;
+        report.disk_speed = raftstore.disk_speed;
     }
 
     /// Returns the raftstore's problems, and those that the raftstore cannot see itself.

@@ -210,6 +210,11 @@ pub struct HealthReport {
     /// Whether the store limits its writers, and flushes about as fast as the other stores. Its
     /// load then explains a long `disk_latency`.
     pub is_saturated: bool,
+    /// Whether the store limits its writers, and flushes much more slowly than the stores that it
+    /// exchanges messages with. It then gives its leaders away.
+    pub is_throughput_low: bool,
+    /// The speed of the store's recent flushes in bytes per second, if there were any.
+    pub disk_speed: Option<u64>,
     /// Whether the store reaches the scheduler leader only through another scheduler member.
     pub is_forwarded: bool,
     /// The size of the files that do not have the newest encryption key yet, or `None` if the store

@@ -62,6 +62,10 @@ pub struct StoreHealth {
     pub is_backlogged: bool,
     /// Whether the store limits its writers, and flushes about as fast as the other stores.
     pub is_saturated: bool,
+    /// Whether the store limits its writers, and flushes much more slowly than the other stores.
+    pub is_throughput_low: bool,
+    /// The speed of the engine's recent flushes, in bytes per second.
+    pub disk_speed: Option<u64>,
     /// Whether another store reports [`StoreStatus::has_light_clients`].
     pub others_have_light_clients: bool,
     /// The bytes per second at which the store should admit writes, so that all replicas keep up.
@@ -92,6 +96,8 @@ impl<A> Store<A> {
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
             is_backlogged: self.backlog.is_backlogged(),
             is_saturated: self.rates.is_saturated(),
+            is_throughput_low: self.rates.is_slow(),
+            disk_speed: self.rates.engine.disk_speed,
             others_have_light_clients: others.any(|(_, status)| status.has_light_clients),
             write_limit: self.rates.limit(),
         }

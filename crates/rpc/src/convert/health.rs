@@ -36,6 +36,8 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         apply_backlog_bytes: report.apply_backlog_bytes,
         is_backlogged: report.is_backlogged,
         is_saturated: report.is_saturated,
+        is_throughput_low: report.is_throughput_low,
+        disk_speed: report.disk_speed,
         is_forwarded: report.is_forwarded,
         stale_key_bytes: report.stale_key_bytes,
         master_key: report.master_key.clone(),
@@ -68,6 +70,8 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.apply_backlog_bytes = health.apply_backlog_bytes;
     report.is_backlogged = health.is_backlogged;
     report.is_saturated = health.is_saturated;
+    report.is_throughput_low = health.is_throughput_low;
+    report.disk_speed = health.disk_speed;
     report.is_forwarded = health.is_forwarded;
     report.stale_key_bytes = health.stale_key_bytes;
     report.master_key.clone_from(&health.master_key);
@@ -127,6 +131,8 @@ mod tests {
             apply_backlog_bytes: 11,
             is_backlogged: true,
             is_saturated: true,
+            is_throughput_low: true,
+            disk_speed: Some(12),
             is_forwarded: true,
             stale_key_bytes: Some(0),
             master_key: "old".to_owned(),

@@ -15,7 +15,7 @@ use super::{
     store::StoreState,
 };
 
-/// A disk is slow only if its median fsync takes this many times as long as that of the median store.
+/// A disk is slow only if the median store's fsyncs or flushes are this many times as fast.
 const SLOW_FACTOR: u32 = 5;
 
 /// From this many written bytes per second, a store's own load may explain its fsync latency.
@@ -27,7 +27,7 @@ const LOADED_BYTES_MIN: f64 = 256.0 * 1024.0;
 pub enum Fault {
     /// An fsync does not return.
     DiskHung,
-    /// Fsyncs take much longer than on other stores.
+    /// Fsyncs or flushes take much longer than on other stores.
     DiskSlow,
     /// The store accepts no new data.
     DiskFull,
@@ -163,6 +163,7 @@ impl<'a> Health<'a> {
         // Fsyncs on a saturated disk can take a hundred times as long as just below its limit.
         let is_busy = report.is_saturated && !mutant!("busy_store_is_evicted");
         let is_slow = report.is_disk_hung()
+            || self.has_low_throughput(report)
             || (!is_busy && report.disk_latency >= self.slow_latency_of(known.store.id));
         let is_far = self.is_far(known.store.id);
         let has_risen = report.network.is_some_and(|latency| latency.has_risen());
@@ -190,6 +191,24 @@ impl<'a> Health<'a> {
     /// Returns the latency from which the disk of store `id` is slow.
     pub(crate) fn slow_latency_of(&self, id: StoreId) -> Duration {
         self.slow_latency_among(self.comparable_stores(id).into_iter())
+    }
+
+    /// Returns whether a store limits its writers because its disk has much less throughput than
+    /// the others. Such a disk may still have fast fsyncs.
+    ///
+    /// The store's own verdict is binding, because it would give away any leader that it received.
+    /// However, a store knows only its peers, of which half may be slow although most stores are not.
+    pub(crate) fn has_low_throughput(&self, report: &HealthReport) -> bool {
+        if report.is_throughput_low {
+            return true;
+        }
+        let Some(own) = report.disk_speed.filter(|_| report.is_saturated) else { return false };
+
+        // A store without recent flushes reports no speed, so an idle store is no yardstick.
+        let stores = self.serving_stores();
+        let speeds: Vec<u64> = stores.filter_map(|id| self.report(id)?.disk_speed).collect();
+        let faster = speeds.iter().filter(|&&speed| own < speed / u64::from(SLOW_FACTOR)).count();
+        2 * faster > speeds.len()
     }
 
     /// Returns the stores of which a majority must be well before store `id` is evicted.
@@ -266,6 +285,7 @@ impl<'a> Health<'a> {
         let Some((known, report)) = self.store(id).zip(self.report(id)) else { return false };
         report.disk_latency < slow_latency / 2
             && !report.is_disk_hung()
+            && !self.has_low_throughput(report)
             && !has_backlog(report)
             && !report.is_forwarded
             && !self.is_most_other_stores(known.symptoms.store_links.len())

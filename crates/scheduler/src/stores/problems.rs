@@ -51,7 +51,7 @@ impl Health<'_> {
             // A disk that is also slow relative to the others has a fault instead.
             let latency = stats.health.disk_latency;
             let is_ordinary = stats.health.is_saturated || latency < self.slow_latency_of(id);
-            if latency >= HARMFUL_FSYNC && is_ordinary {
+            if latency >= HARMFUL_FSYNC && is_ordinary && !self.has_low_throughput(&stats.health) {
                 found.push(Problem::new(ProblemKind::SlowDisk));
             }
             problems.extend(found.into_iter().map(|problem| (Some(id), problem)));

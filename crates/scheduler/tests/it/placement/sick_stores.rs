@@ -128,6 +128,7 @@ fn sick_store_loses_its_leaders_and_gets_them_back() {
     };
 
     check(Fault::DiskSlow, |health| health.disk_latency = Duration::from_millis(250));
+    check(Fault::DiskSlow, |health| health.is_throughput_low = true);
     check(Fault::DiskHung, |health| health.fsync_age = Duration::from_secs(9));
     check(Fault::Backlogged, |health| health.is_backlogged = true);
     check(Fault::Backlogged, |health| health.engine_stall = Duration::from_secs(9));
@@ -177,6 +178,21 @@ fn saturated_disk_is_not_slow_but_can_hang() {
     cluster.stats(2).health.fsync_age = Duration::from_secs(9);
     cluster.pass(31);
     assert_eq!(cluster.faults(2), [Fault::DiskHung, Fault::Evicted]);
+}
+
+#[test]
+fn saturated_disk_is_slow_if_most_stores_flush_much_faster() {
+    for (stores, faults) in [(4, vec![]), (5, vec![Fault::DiskSlow, Fault::Evicted])] {
+        let mut cluster = cluster(stores, &["1* 3 4", "2* 3 4"]);
+        for store in 1..=stores {
+            let health = &mut cluster.stats(store).health;
+            health.is_saturated = store <= 2;
+            health.disk_speed = Some(if store <= 2 { 10 * MIB } else { 100 * MIB });
+        }
+        cluster.pass(60);
+        assert_eq!(cluster.faults(1), faults, "{stores} stores");
+        assert_eq!(cluster.leaders(1) == 0, !faults.is_empty(), "{stores} stores");
+    }
 }
 
 #[test]
