@@ -146,7 +146,16 @@ impl Cluster {
                 region.peer_on(store).is_some()
                     && process.store.regions().all(|local| local.id != region.id)
             });
-            lacks_replica || process.store.has_reset_peers() || process.store.lacks_id_bound()
+
+            // A crash resets a replica again until its snapshot is durable.
+            let mut statuses =
+                process.store.regions().flat_map(|it| process.store.raft_status(it.id));
+            let awaits_fsync = statuses.any(|status| status.persisted + 1 < status.first_index);
+
+            lacks_replica
+                || awaits_fsync
+                || process.store.has_reset_peers()
+                || process.store.lacks_id_bound()
         });
     }
 }

@@ -529,7 +529,9 @@ impl Cluster {
                     .clone()
                     .filter(|peer| peer.store_id != lost_store && stores.contains(&peer.store_id))
                     .count();
-                let keeps_quorum = 2 * remaining > voters.count();
+
+                // The scheduler may remove surplus voters before it notices the loss.
+                let keeps_quorum = 2 * remaining > voters.count() && self.options.replicas >= 3;
 
                 let epochs_agree =
                     known.get(&region.id).is_none_or(|known| known.epoch == region.epoch);
