@@ -231,7 +231,7 @@ impl StoreFaults {
                 format!("check the disk and the kernel log; {retire}"),
             ),
             "disk_slow" if has_fast_fsyncs => (
-                "slow disk: it has much less throughput than the other stores' disks".to_owned(),
+                "slow disk: recent writes were much slower than on the other stores".to_owned(),
                 format!("check the disk's throughput and what else uses it; {retire}"),
             ),
             "disk_slow" => (
