@@ -13,9 +13,9 @@
 //!    not started.
 //! 3. After `Done` there are no more outputs, and inputs are ignored.
 //!
-//! Retrying an idempotent write is not linearizable. The first attempt may be delayed and take
-//! effect after the retry has succeeded, overwriting a value that another client wrote in between.
-//! TiKV's own clients accept this risk. Use [`AmbiguousWrites::Report`] to avoid the risk.
+//! Resending a raw write is not linearizable. Both attempts may take effect, and the later one may
+//! overwrite a value that another client wrote in between. A call therefore resends a raw write that
+//! may have arrived only with [`AmbiguousWrites::Retry`].
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -35,14 +35,15 @@ use crate::{
     },
 };
 
-/// How to handle an idempotent write that was sent but received no response.
+/// How to handle a raw put or deletion that was sent but received no response. A write that provably
+/// had no effect is always retried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AmbiguousWrites {
-    /// Retry the write.
-    #[default]
+    /// Resend the write, as TiKV's clients do. The write may then take effect twice, and undo a write
+    /// of another client. This suits a bulk load whose keys have no other writer.
     Retry,
-    /// Return [`Error::Undetermined`]. Use this mode when writes must be linearizable, for example
-    /// when recording a history for a linearizability checker.
+    /// Return [`Error::Undetermined`], which keeps writes linearizable.
+    #[default]
     Report,
 }
 
@@ -54,7 +55,7 @@ pub struct CallOptions {
     /// The timeout for a single request to a store, after which the request counts as failed and
     /// may be retried.
     pub attempt: Duration,
-    /// How to handle an idempotent write that received no response.
+    /// How to handle a raw write that received no response.
     pub ambiguous_writes: AmbiguousWrites,
 }
 

@@ -124,8 +124,8 @@ pub enum Error {
         /// Why the outcome is unknown.
         reason: String,
     },
-    /// Another transaction committed a write to the key after this transaction started. A
-    /// serializable transaction also fails in this way if a key or a range that it read has changed.
+    /// Another transaction committed a write to the key after this transaction started, or a read of
+    /// a serializable or pessimistic transaction is outdated.
     #[error("write conflict in transaction {start_ts}: {}", format_conflict(key, *conflict_commit_ts))]
     WriteConflict {
         /// The start timestamp of the transaction that failed.

@@ -31,6 +31,7 @@
 //! | `dial.rs` | address parsing, dialling and transport errors |
 //! | `failover.rs` | choosing the next scheduler member to try |
 //! | `liveness.rs` | detecting unresponsive stores |
+//! | `tikv.rs` | rejecting the requests that are unsafe on TiKV |
 //! | `tls_probe.rs` | probing servers for plaintext ports and certificates |
 //!
 //! The tinykv servers and tools also use [`Scheduler`], `wire` and `dial`.
@@ -67,6 +68,7 @@ mod send;
 mod send_polls;
 mod send_txn;
 mod standby;
+mod tikv;
 mod tls_probe;
 mod tso;
 mod txn;
@@ -93,7 +95,8 @@ use tokio::time::Instant;
 use types::{ApiMode, Cf, ClusterId, KeyMode, TimeStamp, sync::Mutex};
 
 use crate::{
-    Call, CallOptions, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
+    AmbiguousWrites, Call, CallOptions, Input, KeyLayout, Output, RegionCache, Request, Response,
+    Result,
     raw::{RoutingKey, routing_key},
     request::{Failure, Target},
     txn::Command,
@@ -116,6 +119,7 @@ use connections::Connections;
 use gc_barrier::BarrierKeeper;
 use keyspace::Scope;
 use scheduler::Scheduler;
+use tikv::Server;
 use tso::TimestampOracle;
 
 /// Client configuration.
@@ -134,8 +138,8 @@ pub struct Options {
     pub batch: Option<usize>,
     /// The timeout for establishing a connection, and for one request to a scheduler member.
     pub connect_timeout: Duration,
-    /// The cluster's API mode. With `None`, the client queries the scheduler. If the scheduler
-    /// cannot report the mode, as is the case for PD, the client assumes v1.
+    /// The cluster's API mode. With `None`, the client queries the scheduler. TiKV does not report
+    /// its mode, so the client then uses v1.
     pub api_mode: Option<ApiMode>,
     /// The seed for backoff jitter. With `None`, a random seed is used, so that clients do not
     /// retry in lockstep.
@@ -160,8 +164,8 @@ impl Default for Options {
 pub struct ClusterState {
     /// The API mode, which determines the requests that the cluster accepts.
     pub api_mode: ApiMode,
-    /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if the key mode is
-    /// unknown or has not been set yet.
+    /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if no write has
+    /// pinned the key mode yet.
     pub key_mode: Option<KeyMode>,
 }
 
@@ -172,6 +176,8 @@ pub struct Client {
     /// The keys that this client addresses. `None` if the cluster's API mode was not set yet when
     /// the client connected. The default scope of the API mode then applies.
     scope: Option<Scope>,
+    /// The API mode that the caller has stated, if any.
+    stated_api_mode: Option<ApiMode>,
     /// The `request_source` in this client's requests to stores. Only bulk tools have one.
     request_source: &'static str,
     /// The fencing token of a standby's follower, or 0.
@@ -182,6 +188,7 @@ pub struct Client {
 
 #[derive(Debug)]
 struct Inner {
+    server: Server,
     scheduler: Arc<Scheduler>,
     timestamps: TimestampOracle,
     gc_barrier: Arc<BarrierKeeper>,
@@ -205,7 +212,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::SchedulerUnreachable`](crate::Error::SchedulerUnreachable) if no endpoint responds. Each endpoint is tried
     /// once, and the error lists every failure. Returns [`Error::Refused`](crate::Error::Refused) if an address is
-    /// invalid.
+    /// invalid, or if the endpoints belong to different clusters.
     pub async fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
@@ -233,16 +240,16 @@ impl Client {
             let scheduler = Arc::new(scheduler.with_call_timeout(options.call.timeout));
             scheduler.ensure_cluster_id().await?;
 
-            let api_mode = match options.api_mode {
-                Some(mode) => Some(mode),
-                None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
-            };
+            let server = scheduler.cluster_state().await?.map_or(Server::Tikv, |_| Server::Tinykv);
+            let api_mode = options.api_mode.or(scheduler.api_mode());
 
             let inner = Inner {
+                server,
                 timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
                 gc_barrier: BarrierKeeper::new(Arc::clone(&scheduler)),
                 scheduler,
                 connections: Connections::new(
+                    server,
                     options.connections_per_store,
                     options.batch,
                     options.connect_timeout,
@@ -258,6 +265,7 @@ impl Client {
             Ok(Client {
                 inner: Arc::new(inner),
                 scope: api_mode.map(Scope::of),
+                stated_api_mode: options.api_mode,
                 request_source: "",
                 standby_token: 0,
                 scan_quota: None,
@@ -275,6 +283,12 @@ impl Client {
         self.inner.scheduler.security()
     }
 
+    /// Returns the API mode that the client uses: the one in its [`Options`], or else the cluster's.
+    /// Returns v1 on TiKV, and as long as the cluster has no mode.
+    pub fn api_mode(&self) -> ApiMode {
+        self.stated_api_mode.or_else(|| self.inner.scheduler.api_mode()).unwrap_or(ApiMode::V1)
+    }
+
     /// Returns the layout of raw keys.
     ///
     /// The first store that joins a cluster sets the API mode. A client that connected before then
@@ -286,7 +300,24 @@ impl Client {
 
     /// Returns a raw client for column family `default`, with this client's timeouts.
     pub fn raw(&self) -> RawClient {
-        RawClient::new(self.clone(), self.inner.call)
+        let raw = RawClient::new(self.clone(), self.inner.call);
+        // A bulk tool is the only writer of its keys, so a resent write undoes nothing.
+        if self.is_bulk_tool() { raw.with_ambiguous_writes(AmbiguousWrites::Retry) } else { raw }
+    }
+
+    fn is_bulk_tool(&self) -> bool {
+        !self.request_source.is_empty() || self.standby_token != 0
+    }
+
+    /// Rejects an oversized transactional value. A bulk tool must be able to write those that earlier
+    /// releases have stored.
+    fn check_txn_values(&self, request: &Request) -> Result<()> {
+        match request {
+            Request::Txn(Command::Prewrite(prewrite)) if !self.is_bulk_tool() => {
+                prewrite.mutations.iter().try_for_each(|it| crate::raw::check_value(&it.value))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the layout of transactional keys.
@@ -312,13 +343,14 @@ impl Client {
         Box::pin(self.inner.scheduler.retry(timeout, || self.inner.timestamps.get()))
     }
 
-    /// Fetches the cluster's current API mode and key mode. PD does not support this RPC, so a
-    /// cluster that uses PD is assumed to be in mode v1.
+    /// Fetches the cluster's current API mode and key mode.
     ///
     /// # Errors
-    /// Returns an error if the scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable. Returns [`Code::Unsupported`](types::Code)
+    /// on [TiKV](Client::is_tikv), whose modes are unknown.
     pub async fn cluster_state(&self) -> Result<ClusterState> {
-        self.inner.scheduler.cluster_state().await
+        let state = self.inner.scheduler.cluster_state().await?;
+        state.ok_or_else(|| tikv::not_tinykv(self.cluster_id()))
     }
 
     /// Returns how many milliseconds new timestamps are ahead of the clocks of the cluster's
@@ -352,6 +384,8 @@ impl Client {
     ) -> BoxFuture<'a, Result<Response>> {
         Box::pin(async move {
             options.timeout = self.wait_for_scope(options.timeout).await?;
+            self.check_for_tikv(&request)?;
+            self.check_txn_values(&request)?;
             let inner = &*self.inner;
             let layout = self.layout_of(&request);
             let mut call = Call::new(request, layout, options, self.next_seed());

@@ -11,6 +11,7 @@
 //! | `read_set.rs` | the recorded reads of a serializable transaction |
 //! | `validate.rs` | repeating those reads during the commit |
 //! | `lock.rs` | pessimistic locking |
+//! | `read_keys.rs` | the keys that a pessimistic transaction has read |
 //! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
 //! | `expire.rs` | resolving the locks below a GC safe point |
 //! | `unblock.rs` | resolving the locks that block a change feed |
@@ -42,6 +43,7 @@ mod machine;
 pub(crate) mod plan;
 #[doc(hidden)]
 pub mod read;
+mod read_keys;
 mod read_set;
 mod resolve;
 pub(crate) mod transaction;

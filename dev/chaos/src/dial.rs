@@ -1,17 +1,17 @@
 //! Implements the harness's client traits on top of the `client` crate. ID allocation and GC use
 //! scheduler RPCs directly.
 //!
-//! The client reports an indeterminate write instead of retrying it, because the history must
-//! record every attempt. An undetermined outcome or an internal bug is recorded as indeterminate,
-//! and every other error as a definite failure. The checkers therefore catch a client or server
-//! that reports failure for a write that took effect.
+//! The client keeps its default retries, so the checkers judge what an application gets. An
+//! undetermined outcome or an internal bug is recorded as indeterminate, and every other error as a
+//! definite failure. The checkers therefore catch a client or server that applies a write twice, or
+//! reports failure for a write that took effect.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use client::{
     CallOptions, Client, Kind, MemberInfo, Options, Pair, RawClient, RegionInfo, StoreInfo,
-    call::AmbiguousWrites, scheduler::Scheduler,
+    scheduler::Scheduler,
 };
 use proto::pdpb::{AllocIdRequest, UpdateGcSafePointRequest};
 use types::{FeatureLevel, KeyRange};
@@ -49,7 +49,7 @@ impl Dialer {
             call: CallOptions {
                 timeout: self.timeout,
                 attempt: self.attempt,
-                ambiguous_writes: AmbiguousWrites::Report,
+                ..CallOptions::default()
             },
             seed: Some(self.seed),
             ..Options::default()
@@ -189,7 +189,7 @@ impl Txns for Tinykv {
     async fn begin(&self, locking: Locking, mode: CommitMode) -> CallResult<client::Transaction> {
         let txns = self.client.txn().with_commit_mode(mode);
         match locking {
-            Locking::Optimistic => txns.begin().await,
+            Locking::Optimistic => txns.begin_optimistic().await,
             Locking::Pessimistic => txns.begin_pessimistic().await,
         }
         .map_err(failure)

@@ -40,7 +40,7 @@ impl Transfer {
     pub fn run(self, txns: &TxnClient) -> BoxFuture<'_, client::Result<()>> {
         Box::pin(async move {
             let mut txn = match self.locking {
-                Locking::Optimistic => txns.begin().await?,
+                Locking::Optimistic => txns.begin_optimistic().await?,
                 Locking::Pessimistic => txns.begin_pessimistic().await?,
             };
 

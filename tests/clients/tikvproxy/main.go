@@ -1,5 +1,5 @@
-// This program tests `tinykv copy` against a proxy that behaves like TiKV and PD. It needs two empty
-// one-node clusters in the given API mode, and exits with status 0 if all checks pass.
+// This program tests `tinykv copy` and the other commands against a proxy that behaves like TiKV and PD.
+// It needs two empty one-node clusters in the given API mode, and exits with status 0 if all checks pass.
 //
 // Usage: tikvproxy TINYKV v1|v1ttl|v2 raw|txn SOURCE_HOST:PORT TARGET_HOST:PORT
 package main
@@ -28,6 +28,10 @@ func main() {
 
 	t.checkCopy()
 	t.checkModesAreNotGuessed()
+	t.checkOperatorCommandsAreRejected()
+	if t.api == "v1" {
+		t.checkDataCommands()
+	}
 	if t.keys == "raw" && t.api != "v1" {
 		t.checkTTL()
 	}
@@ -78,6 +82,27 @@ func (t test) checkModesAreNotGuessed() {
 	if t.api == "v1" && t.keys == "txn" {
 		t.run(t.proxy.address, "export --txn", 0, "k1")
 	}
+}
+
+func (t test) checkOperatorCommandsAreRejected() {
+	for _, line := range []string{
+		"status", "stores", "regions", "scheduler", "locks", "top", "barriers", "keyspaces", "verify",
+		"gc --life-time 1h", "config set gc.life-time=1h",
+	} {
+		t.run(t.proxy.address, line, 7, "not a tinykv cluster")
+	}
+}
+
+func (t test) checkDataCommands() {
+	pd, kind := t.proxy.address, " --"+t.keys
+	t.run(pd, "put plain value"+kind, 0, "")
+	t.run(pd, "get plain"+kind, 0, "value")
+	t.run(pd, "scan --prefix p --reverse"+kind, 0, "value")
+
+	t.run(pd, "scan a --reverse"+kind, 7, "TiKV")
+	t.run(pd, "delete --raw --prefix p --yes", 7, "TiKV")
+	t.run(pd, "watch --prefix p"+kind, 7, "TiKV")
+	t.run(pd, "get plain"+kind, 0, "value")
 }
 
 func (t test) checkTTL() {

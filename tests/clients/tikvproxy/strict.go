@@ -31,6 +31,8 @@ func reject(api, method string, data []byte) message {
 		if api == "v2" && decode(data, &kvrpcpb.RawGetKeyTTLRequest{}).Cf != "" {
 			return &kvrpcpb.RawGetKeyTTLResponse{Error: "API v2 has no column families"}
 		}
+	case "RawDeleteRange":
+		fail("RawDeleteRange can corrupt the transactional data of TiKV")
 	case "RawScan":
 		if api == "v2" && decode(data, &kvrpcpb.RawScanRequest{}).Cf != "" {
 			pair := &kvrpcpb.KvPair{Error: &kvrpcpb.KeyError{Abort: "Error(CfDeprecated)"}}

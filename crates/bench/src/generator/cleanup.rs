@@ -47,8 +47,10 @@ impl Footprint {
             Api::Txn => KeyMode::Txn,
         };
         let client = cluster.client().clone();
-        let state = client.cluster_state().await?;
-        let owns_pin = state.api_mode == ApiMode::V1 && state.key_mode.is_none();
+        let owns_pin = !client.is_tikv() && {
+            let state = client.cluster_state().await?;
+            state.api_mode == ApiMode::V1 && state.key_mode.is_none()
+        };
 
         let prefix = key_prefix(workload);
         let range = KeyRange::new(prefix.clone(), prefix_end(&prefix));
@@ -115,12 +117,12 @@ impl Footprint {
     async fn delete_keys(&self) -> client::Result<()> {
         let mut range = self.range.clone();
         if self.mode == KeyMode::Raw {
-            return self.client.raw().delete_range(range).await;
+            return self.delete_raw_keys().await;
         }
 
         let txns = self.client.txn();
         loop {
-            let mut txn = txns.begin().await?;
+            let mut txn = txns.begin_optimistic().await?;
             let page =
                 txn.scan_with(range.clone(), CLIENT_SCAN_PAGE, Direction::Forward, true).await?;
             let Some(last) = page.last() else { return Ok(()) };
@@ -131,6 +133,23 @@ impl Footprint {
             }
             txn.commit().await?;
             txns.idle().await;
+        }
+    }
+
+    async fn delete_raw_keys(&self) -> client::Result<()> {
+        let raw = self.client.raw();
+        let mut range = self.range.clone();
+        if !self.client.is_tikv() {
+            return raw.delete_range(range).await;
+        }
+
+        // The client sends no range deletion to TiKV.
+        loop {
+            let page =
+                raw.scan_with(range.clone(), CLIENT_SCAN_PAGE, Direction::Forward, true).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            range.start = last.key.clone();
+            raw.batch_delete(page.into_iter().map(|pair| pair.key)).await?;
         }
     }
 
@@ -147,6 +166,9 @@ impl Footprint {
     }
 
     fn print_remedy(&self) {
+        if self.client.is_tikv() && self.mode == KeyMode::Raw {
+            return eprintln!("note: their prefix is '{}'", self.range.start.escape_ascii());
+        }
         let flag = if self.mode == KeyMode::Raw { "--raw" } else { "--txn" };
         let prefix = self.range.start.escape_ascii();
         let release = if self.owns_pin { " && tinykv key-mode release" } else { "" };

@@ -44,7 +44,7 @@ pub(crate) struct TxnArgs {
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) branches: u64,
     /// API that the ycsb-* workloads use. Defaults to txn if the cluster accepts only transactional
-    /// data, and to raw otherwise.
+    /// data, and to raw otherwise. Required for TiKV.
     #[arg(long, value_enum, value_name = "API")]
     pub(crate) over: Option<Api>,
 }

@@ -247,6 +247,7 @@ fn cached_routes_are_reused_without_scheduler() {
     // One response is lost, and the other stores' addresses cannot be resolved without the
     // scheduler.
     let mut cluster = warm(&[]).faults([Fault::ResponseLost]);
+    cluster.options.ambiguous_writes = AmbiguousWrites::Retry;
     cluster.scheduler_error = Some(unreachable());
     assert_eq!(cluster.run(put("a", "1")), Ok(Response::Done));
     insta::assert_snapshot!(log(&cluster), @r"
@@ -273,9 +274,9 @@ fn cached_routes_are_reused_without_scheduler() {
 }
 
 #[test]
-fn put_without_response_is_retried() {
+fn put_without_response_is_resent_on_request() {
     for lost in [Fault::ResponseLost, Fault::RequestLost] {
-        let mut cluster = warm(&[]).faults([lost]);
+        let mut cluster = resending().faults([lost]);
         assert_eq!(cluster.run(put("a", "1")), Ok(Response::Done));
         assert_eq!(cluster.data[&Bytes::from("a")], "1");
     }
@@ -294,11 +295,28 @@ fn cas_without_response_is_never_retried() {
     }
 }
 
+fn resending() -> MockCluster {
+    let mut cluster = warm(&[]);
+    cluster.options.ambiguous_writes = AmbiguousWrites::Retry;
+    cluster
+}
+
 #[test]
-fn report_mode_returns_undetermined_for_lost_put_response() {
-    let mut cluster = warm(&[]).faults([Fault::ResponseLost]);
-    cluster.options.ambiguous_writes = AmbiguousWrites::Report;
-    assert_eq!(cluster.run(put("a", "1")).unwrap_err().code(), Code::Undetermined);
+fn raw_write_without_response_is_not_resent_by_default() {
+    let mut cluster = warm(&[]);
+    for write in [
+        Request::Delete { cf: CF, key: "a".into() },
+        Request::BatchDelete { cf: CF, keys: vec!["a".into()] },
+        Request::DeleteRange { cf: CF, range: KeyRange::all() },
+        batch_put(&["a"]),
+        put("a", "1"),
+    ] {
+        cluster.faults.push_back(Fault::ResponseLost);
+        assert_eq!(cluster.run(write).unwrap_err().code(), Code::Undetermined);
+        // The read finds the leader again.
+        cluster.run(get("a")).unwrap();
+    }
+
     // A read has no side effects, so it is still retried.
     cluster.faults.push_back(Fault::ResponseLost);
     assert_eq!(cluster.run(get("a")), Ok(Response::Value(Some("1".into()))));
@@ -308,17 +326,17 @@ fn report_mode_returns_undetermined_for_lost_put_response() {
 fn failed_retry_after_lost_response_is_undetermined() {
     let rejected =
         Fault::Store(StoreError::Refused { code: Code::Poisoned, message: "stopped".to_owned() });
-    let mut cluster = warm(&[]).faults([Fault::ResponseLost, rejected]);
+    let mut cluster = resending().faults([Fault::ResponseLost, rejected]);
     cluster.regions[0].0.peers.truncate(1);
     let error = cluster.run(put("a", "1")).unwrap_err();
     insta::assert_snapshot!(error, @"the outcome of put a is undetermined: store 1 at s1:1 is unreachable: timed out; retry failed: stopped");
     // The outcome is also undetermined if the retries time out.
-    let mut cluster = warm(&[]).faults([Fault::ResponseLost]);
+    let mut cluster = resending().faults([Fault::ResponseLost]);
     cluster.default_fault = busy(0);
     assert_eq!(cluster.run(put("a", "1")).unwrap_err().code(), Code::Undetermined);
     // A sub-request that is split off from a batch after a lost request also has an undetermined
     // outcome.
-    let mut cluster = warm(&[]).faults([Fault::RequestLost]);
+    let mut cluster = resending().faults([Fault::RequestLost]);
     cluster.split("c".into());
     cluster.default_fault =
         Fault::Store(StoreError::Refused { code: Code::KeyModeConflict, message: "no".to_owned() });
@@ -737,6 +755,7 @@ fn random_operations_match_map_model() {
         let layout = if next(2) == 0 { KeyLayout::RawV1 } else { V2 };
         let mut cluster = MockCluster::new(layout, if next(2) == 0 { &["c", "g"] } else { &[] });
         cluster.options.timeout = Duration::from_secs(120); // each lost response takes five seconds
+        cluster.options.ambiguous_writes = AmbiguousWrites::Retry;
         cluster.pairs_max = 1 + next(4) as usize;
         let mut model = std::collections::BTreeMap::<Bytes, Bytes>::new();
 

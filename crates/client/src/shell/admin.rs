@@ -13,7 +13,11 @@ mod tests;
 
 use std::{io, time::Duration};
 
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt as _,
+    future::{BoxFuture, join},
+    stream::FuturesUnordered,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tls::Security;
@@ -21,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use types::{ClusterId, Code, parse::address};
 
-use super::{Client, dial, http};
+use super::{Client, dial, http, scheduler::Scheduler, tikv};
 use crate::{
     Error,
     error::{EndpointFailure, is_not_leader, split_code},
@@ -85,6 +89,8 @@ pub struct AdminClient {
     endpoints: Vec<String>,
     /// The cluster that a member must belong to, if known.
     cluster_id: Option<ClusterId>,
+    /// Whether the endpoints must belong to one tinykv cluster.
+    requires_tinykv: bool,
     security: Security,
     timeout: Duration,
 }
@@ -113,6 +119,7 @@ impl Client {
         AdminClient {
             endpoints: self.inner.scheduler.in_order(),
             cluster_id: Some(self.cluster_id()),
+            requires_tinykv: false,
             security: self.security().clone(),
             timeout: self.inner.call.timeout,
         }
@@ -125,7 +132,13 @@ impl AdminClient {
     pub fn new(endpoints: &[String], security: Security, timeout: Duration) -> AdminClient {
         let endpoints = endpoints.iter().flat_map(|list| address::split_list(list));
         let endpoints = endpoints.map(str::to_owned).collect();
-        AdminClient { endpoints, cluster_id: None, security, timeout }
+        AdminClient { endpoints, cluster_id: None, requires_tinykv: false, security, timeout }
+    }
+
+    /// Makes each request fail before it is sent if the endpoints belong to PD, or to two clusters.
+    #[must_use]
+    pub fn for_tinykv_only(self) -> AdminClient {
+        AdminClient { requires_tinykv: true, ..self }
     }
 
     /// Sends a request for `path`, such as `/pd/api/v1/stores`, and returns the JSON response. A
@@ -198,9 +211,12 @@ impl AdminClient {
             members.push(dial::host_port_for(endpoint, &self.security)?);
         }
 
+        let (mut found, checked) = join(self.find_member(&members), self.check_endpoints()).await;
+        checked?;
+
         let mut failures = Vec::new();
         loop {
-            let member = match self.find_member(&members).await {
+            let member = match found {
                 Ok(member) => member,
                 Err(probe_failures) => {
                     failures.extend(probe_failures);
@@ -221,6 +237,22 @@ impl AdminClient {
             debug!(member, path, reason = %failure.reason, "scheduler request failed");
             failures.push(EndpointFailure { endpoint: member.to_owned(), reason: failure.reason });
             members.retain(|other| *other != member);
+            found = self.find_member(&members).await;
+        }
+    }
+
+    /// Enforces [`AdminClient::for_tinykv_only`] over gRPC, because the HTTP API mimics PD's. The
+    /// search for a member reports unreachable endpoints.
+    async fn check_endpoints(&self) -> Result<(), Error> {
+        if !self.requires_tinykv {
+            return Ok(());
+        }
+        let scheduler =
+            Scheduler::with_security(&self.endpoints, self.timeout, self.security.clone())?;
+        match scheduler.within(self.timeout, scheduler.cluster_state()).await {
+            Ok(None) => Err(tikv::not_tinykv(scheduler.cluster_id())),
+            Err(error) if error.code() == Code::ClusterMismatch => Err(error),
+            Ok(Some(_)) | Err(_) => Ok(()),
         }
     }
 

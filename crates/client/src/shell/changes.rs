@@ -42,6 +42,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the options are invalid, or if the scheduler is unreachable.
     pub async fn changes(&self, options: FeedOptions, start: Start) -> Result<Changes> {
+        self.require_tinykv()?;
         self.wait_for_scope(self.inner.call.timeout).await?;
         let first_input = match start {
             Start::Now | Start::Snapshot => Some(Input::Timestamp(Ok(self.timestamp().await?))),

@@ -255,6 +255,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn store_binary_versions(&self) -> Result<BTreeMap<StoreId, String>> {
+        self.require_tinykv()?;
         let mut versions = BTreeMap::new();
         for store in self.all_stores().await? {
             versions.insert(StoreId(store.id), store.git_hash);
@@ -369,13 +370,17 @@ impl Client {
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn split_regions(&self, keys: &[Bytes]) -> Result<u64> {
-        let request = pdpb::SplitRegionsRequest {
-            header: None,
-            split_keys: keys.to_vec(),
-            retry_limit: SPLIT_RETRY_LIMIT,
-        };
-        let response = self.inner.scheduler.split_regions(request).await?;
-        Ok(response.finished_percentage)
+        let mut weighted_percentage = 0;
+        for batch in keys.chunks(types::limits::SPLIT_REGIONS_MAX as usize) {
+            let request = pdpb::SplitRegionsRequest {
+                header: None,
+                split_keys: batch.to_vec(),
+                retry_limit: SPLIT_RETRY_LIMIT,
+            };
+            let response = self.inner.scheduler.split_regions(request).await?;
+            weighted_percentage += response.finished_percentage * batch.len() as u64;
+        }
+        Ok(weighted_percentage.checked_div(keys.len() as u64).unwrap_or(100))
     }
 
     /// Asks the scheduler to spread `regions` evenly across the stores, together with the regions

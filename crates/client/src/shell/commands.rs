@@ -7,8 +7,8 @@
 //! reopens it.
 //!
 //! Invariant: every command gets a response or an error status. If the stream breaks, all in-flight
-//! commands fail with the stream's status. A connect error means that nothing was sent. After any
-//! other error the commands may have been executed.
+//! commands fail with the stream's status, and may have been executed. A stopping tinykv store instead
+//! responds to every command that it has read, and then ends the stream normally.
 
 use std::collections::HashMap;
 
@@ -25,6 +25,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, transport::Channel};
 use types::limits;
+
+use super::{dial, tikv::Server};
 
 /// The gRPC client for unary RPCs.
 pub(super) type Unary = TikvClient<Channel>;
@@ -104,6 +106,7 @@ commands! {
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
     channel: Channel,
+    server: Server,
     stream: Option<CommandStream>,
     /// The size limit of a unary response.
     response_bytes_max: usize,
@@ -112,15 +115,20 @@ pub(super) struct Connection {
 impl Connection {
     /// Creates a connection over `channel`. If `batch` is set, commands are batched, with at most
     /// `batch` commands per message. This function must be called on a tokio runtime.
-    pub(super) fn new(channel: Channel, batch: Option<usize>) -> Connection {
-        let stream = batch.map(|batch| CommandStream::new(channel.clone(), batch.max(1)));
+    pub(super) fn new(channel: Channel, server: Server, batch: Option<usize>) -> Connection {
+        let stream = batch.map(|batch| CommandStream::new(channel.clone(), server, batch.max(1)));
         // The request usually bounds the response size, so lift gRPC's default limit of 4 MiB.
-        Connection { channel, stream, response_bytes_max: usize::MAX }
+        Connection { channel, server, stream, response_bytes_max: usize::MAX }
     }
 
     /// Returns a connection that sends unary RPCs, and rejects larger responses without reading them.
     pub(super) fn with_response_limit(self, response_bytes_max: usize) -> Connection {
-        Connection { channel: self.channel, stream: None, response_bytes_max }
+        Connection { stream: None, response_bytes_max, ..self }
+    }
+
+    /// Returns the product that the store runs.
+    pub(super) fn server(&self) -> Server {
+        self.server
     }
 
     /// Returns the channel, for calling services other than `Tikv`.
@@ -160,9 +168,9 @@ struct CommandStream {
 }
 
 impl CommandStream {
-    fn new(channel: Channel, batch: usize) -> CommandStream {
+    fn new(channel: Channel, server: Server, batch: usize) -> CommandStream {
         let (queue, waiting) = mpsc::channel(limits::STREAM_COMMANDS_MAX);
-        tokio::spawn(serve(channel, batch, waiting));
+        tokio::spawn(serve(channel, server, batch, waiting));
         CommandStream { queue }
     }
 
@@ -175,56 +183,71 @@ impl CommandStream {
 }
 
 /// Runs the stream task until all handles are dropped, reopening the stream after errors.
-async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<QueuedCommand>) {
+async fn serve(
+    channel: Channel,
+    server: Server,
+    batch: usize,
+    mut queue: mpsc::Receiver<QueuedCommand>,
+) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, batch).await > 0 {
         let mut in_flight = InFlight::default();
-        let status = exchange(&channel, batch, &mut queue, &mut waiting, &mut in_flight).await;
-        let responders = waiting.drain(..).map(|waiting| waiting.responder);
-        for responder in responders.chain(in_flight.responders.into_values()) {
-            // The send fails only if the caller is no longer waiting.
+        let status = match exchange(&channel, batch, &mut queue, &mut waiting, &mut in_flight).await
+        {
+            Ok(()) if server == Server::Tinykv => dial::unread(dial::reason(&closed())),
+            Ok(()) => closed(),
+            Err(status) => status,
+        };
+
+        // A send fails only if the caller is no longer waiting.
+        for responder in in_flight.responders.into_values() {
             let _ = responder.send(Err(status.clone()));
+        }
+        for QueuedCommand { responder, .. } in waiting.drain(..) {
+            let _ = responder.send(Err(dial::unread(dial::reason(&status))));
         }
     }
 }
 
+fn closed() -> Status {
+    Status::unavailable("store closed the stream")
+}
+
 /// Opens a stream, sends the `waiting` commands, and keeps exchanging messages until the stream
-/// breaks or all handles are dropped. Returns the status that ended the stream.
+/// breaks or all handles are dropped. Returns `Ok` if the store has ended the stream normally.
 async fn exchange(
     channel: &Channel,
     batch: usize,
     queue: &mut mpsc::Receiver<QueuedCommand>,
     waiting: &mut Vec<QueuedCommand>,
     in_flight: &mut InFlight,
-) -> Status {
-    let closed = || Status::unavailable("store closed the stream");
+) -> Result<(), Status> {
     let (outgoing, messages) = mpsc::channel(1);
 
     // Some servers send the response headers only with their first response. Queue a message before
     // opening the stream, or the call below would wait for the headers forever.
     if outgoing.try_send(in_flight.message(waiting, batch)).is_err() {
-        return closed();
+        return Err(closed());
     }
     let mut store = TikvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut responses = match store.batch_commands(ReceiverStream::new(messages)).await {
-        Ok(responses) => responses.into_inner(),
-        Err(status) => return status,
-    };
+    let mut responses = store.batch_commands(ReceiverStream::new(messages)).await?.into_inner();
 
+    // A stopping store stops reading before it has sent its last response.
+    let mut is_read = true;
     loop {
         tokio::select! {
-            response = responses.message() => match response {
-                Ok(Some(message)) => in_flight.on_response(message),
-                Ok(None) => return closed(),
-                Err(status) => return status,
+            response = responses.message() => match response? {
+                Some(message) => in_flight.on_response(message),
+                // A reset stream can also end without an error, but it has no trailers.
+                None => return responses.trailers().await?.map(drop).ok_or_else(closed),
             },
-            permit = outgoing.reserve(), if !waiting.is_empty() => match permit {
+            permit = outgoing.reserve(), if is_read && !waiting.is_empty() => match permit {
                 Ok(permit) => permit.send(in_flight.message(waiting, batch)),
-                Err(_) => return responses.message().await.err().unwrap_or_else(closed),
+                Err(_) => is_read = false,
             },
             received = queue.recv_many(waiting, batch), if waiting.is_empty() => {
                 if received == 0 {
-                    return closed();
+                    return Err(closed());
                 }
             }
         }

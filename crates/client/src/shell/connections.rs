@@ -14,7 +14,7 @@ use tls::Security;
 use tokio::time::Instant;
 use types::{Code, RegionError, sync::Mutex};
 
-use super::{commands::Connection, dial::Dialer};
+use super::{commands::Connection, dial::Dialer, tikv::Server};
 use crate::request::StoreError;
 
 /// The maximum number of background commands per `BatchCommands` message.
@@ -26,6 +26,7 @@ const POOL_AGE_MIN: Duration = Duration::from_millis(500);
 /// A pool of connections per store, used round-robin.
 #[derive(Debug)]
 pub(super) struct Connections {
+    server: Server,
     per_store: usize,
     batch: Option<usize>,
     connect_timeout: Duration,
@@ -53,13 +54,21 @@ impl Pool {
 impl Connections {
     /// Creates pools of `per_store` connections each. `batch` is passed to [`Connection::new`].
     pub(super) fn new(
+        server: Server,
         per_store: usize,
         batch: Option<usize>,
         connect_timeout: Duration,
         security: Security,
     ) -> Connections {
         let stores = Mutex::default();
-        Connections { per_store: per_store.max(1), batch, connect_timeout, security, stores }
+        Connections {
+            server,
+            per_store: per_store.max(1),
+            batch,
+            connect_timeout,
+            security,
+            stores,
+        }
     }
 
     /// Returns the next connection to `address`, or an error message if the address is invalid.
@@ -98,10 +107,12 @@ impl Connections {
             .map_err(|error| error.to_string())?;
         let channels: Vec<_> = (0..self.per_store).map(|_| dialer.connect_lazy()).collect();
         let background = match self.batch {
-            None => Some(Connection::new(channels[0].clone(), Some(BACKGROUND_BATCH_MAX))),
+            None => {
+                Some(Connection::new(channels[0].clone(), self.server, Some(BACKGROUND_BATCH_MAX)))
+            }
             Some(_) => None,
         };
-        let open = |channel| Connection::new(channel, self.batch);
+        let open = |channel| Connection::new(channel, self.server, self.batch);
         let connections = channels.into_iter().map(open).collect();
 
         let created_at = Instant::now();
@@ -118,7 +129,8 @@ mod tests {
 
     #[tokio::test]
     async fn connections_are_used_round_robin() {
-        let connections = Connections::new(2, None, Duration::from_secs(1), Security::default());
+        let connections =
+            Connections::new(Server::Tinykv, 2, None, Duration::from_secs(1), Security::default());
         let address: Arc<str> = "127.0.0.1:1".into();
         for _ in 0..5 {
             connections.get(&address).unwrap();

@@ -1,7 +1,7 @@
 //! Address parsing, connection setup and short descriptions of transport errors.
 //!
-//! The client can be sure that a failed write was not executed only if the request was never sent.
-//! A connect error is the only transport error that proves this, so `failure` checks for one.
+//! The client resends a failed write only if the store cannot have executed it. `failure` decides
+//! which transport errors prove that.
 
 use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
@@ -16,6 +16,7 @@ use tokio::{
 use tonic::{
     Status,
     codegen::Service,
+    metadata::MetadataValue,
     transport::{self, Channel, Endpoint, Uri},
 };
 use types::{
@@ -28,6 +29,9 @@ use crate::{Error, Result, request::Failure};
 
 /// The gRPC metadata key that marks a rejection by a store that is waiting for its scheduler.
 pub const STORE_WAITING_KEY: &str = "tinykv-store-waiting";
+
+/// The gRPC metadata key that marks the status of a batched command which no store has read.
+const UNREAD_KEY: &str = "tinykv-unread";
 
 /// The keepalive ping interval and timeout for idle connections. If a server disappears without
 /// closing the connection, for example on power loss, the client detects the failure after
@@ -241,13 +245,39 @@ async fn send_preface(mut stream: Stream, preface: &'static [u8]) -> io::Result<
     Ok(stream)
 }
 
-/// Classifies a transport error by whether the request may have been sent.
+/// Classifies a transport error by whether the server may have processed the request.
 pub(super) fn failure(status: &Status) -> Failure {
-    if sources(status).any(|error| error.is::<tonic::ConnectError>()) {
+    if sources(status).any(precedes_processing) {
         Failure::NotSent(reason(status))
     } else {
         Failure::NoAnswer(reason(status))
     }
+}
+
+/// Returns whether `error` can only occur before a server has seen the request.
+fn precedes_processing(error: Cause<'_>) -> bool {
+    if let Some(error) = error.downcast_ref::<h2::Error>() {
+        // A stream fails with a GOAWAY only if its ID is above the last one that the server has
+        // accepted. See RFC 9113, section 8.7.
+        let is_refused = error.reason() == Some(h2::Reason::REFUSED_STREAM);
+        return error.is_remote() && (error.is_go_away() || is_refused);
+    }
+
+    // Hyper cancels the requests that are still queued when their connection closes.
+    error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
+        || error.is::<tonic::ConnectError>()
+}
+
+/// Returns the status of a batched command that no store has read, because of `reason`.
+pub(super) fn unread(reason: String) -> Status {
+    let mut status = Status::unavailable(reason);
+    status.metadata_mut().insert(UNREAD_KEY, MetadataValue::from_static("true"));
+    status
+}
+
+/// Returns whether the status comes from [`unread`].
+pub(super) fn is_unread(status: &Status) -> bool {
+    status.metadata().contains_key(UNREAD_KEY)
 }
 
 /// Returns whether the status was generated locally by a connection failure, rather than sent by

@@ -75,7 +75,8 @@ impl Client {
         Client { request_source: wire::BACKUP_SOURCE, ..self.clone() }
     }
 
-    /// Returns a client for bulk work, whose requests yield to other clients at a busy store.
+    /// Returns a client for bulk work, whose requests yield to other clients at a busy store. Its
+    /// raw writes are resent after a lost response.
     #[doc(hidden)]
     #[must_use]
     pub fn for_bulk_work(&self) -> Client {

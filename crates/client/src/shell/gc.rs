@@ -127,6 +127,7 @@ impl Client {
     /// keyspace was not created with `gc_management_type = keyspace_level`, or if a concurrent
     /// round overtakes this one.
     pub async fn collect_keyspace_garbage(&self, life_time: Duration) -> Result<GcRound> {
+        self.require_tinykv()?;
         check_life_time(life_time)?;
         let Some((id, state)) = self.keyspace_gc_state().await? else {
             let message = "cannot run GC for the keyspace: it shares the cluster's safe points, \

@@ -192,6 +192,7 @@ impl Client {
     /// Returns an error if the scheduler is unreachable, or if the name or ID is invalid or belongs
     /// to another keyspace.
     pub async fn create_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
+        self.require_tinykv()?;
         let Keyspace { id, name, state, config } = keyspace;
         // PD has no RPC for creating a keyspace, so use its HTTP API.
         let body = json!({ "id": id, "name": name, "config": config });

@@ -115,6 +115,7 @@ impl Client {
         id: &str,
         definition: Option<&Bytes>,
     ) -> Result<()> {
+        self.require_tinykv()?;
         let action = format!("change {kind} {id:?}");
         let parse = |definition: &Bytes| {
             serde_json::from_str::<Value>(&String::from_utf8_lossy(definition)).map_err(|error| {

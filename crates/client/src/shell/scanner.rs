@@ -38,7 +38,7 @@ pub struct Scanner {
 pub(super) enum Source {
     Raw(Cf),
     Snapshot { version: TimeStamp, _protection: Arc<Protection> },
-    Txn { version: TimeStamp, reads: Weak<Reads> },
+    Txn { version: TimeStamp, reads: Weak<Reads>, record: fn(&Reads, &Command, &[Pair]) },
 }
 
 /// The bytes that one read has received from all regions.
@@ -141,17 +141,17 @@ impl Source {
                 return raw.scan_with(range, limit, direction, keys_only).await;
             }
             Source::Snapshot { version, .. } => (*version, None),
-            Source::Txn { version, reads } => {
+            Source::Txn { version, reads, record } => {
                 let ended =
                     || Error::refused(Code::InvalidRequest, "the scan's transaction has ended");
-                (*version, Some(reads.upgrade().ok_or_else(ended)?))
+                (*version, Some((reads.upgrade().ok_or_else(ended)?, record)))
             }
         };
 
         let command = Command::Scan { range, limit, keys_only, direction, at: read::at(version) };
         let pairs = TxnClient::new(client, options).read(command.clone()).await?;
-        if let Some(reads) = reads {
-            reads.record(&command, &pairs);
+        if let Some((reads, record)) = reads {
+            record(&reads, &command, &pairs);
         }
         Ok(pairs)
     }

@@ -7,11 +7,12 @@
 //! The member list is refreshed after each failover. The list is also refreshed periodically, so
 //! that the client learns about new members before the current member fails.
 //!
-//! Invariant: every request carries the ID of the cluster that responded first. If a different
-//! cluster now runs at a member's address, that cluster rejects the request, and the client tries
-//! the next member.
+//! Invariant: the client adopts one cluster ID, on which its endpoints agree (`identity.rs`), and
+//! every request carries that ID. If a different cluster now runs at a member's address, that cluster
+//! rejects the request, and the client tries the next member.
 
 mod deadline;
+mod identity;
 mod link;
 #[cfg(test)]
 mod tests;
@@ -79,7 +80,7 @@ const API_MODE_POLL: Duration = Duration::from_millis(100);
 /// A client for one cluster's scheduler, with failover between its members.
 #[derive(Debug)]
 pub struct Scheduler {
-    /// The cluster ID, taken from the first response unless it was set explicitly.
+    /// The cluster ID, taken from the endpoints unless it was set explicitly.
     cluster_id: OnceCell<ClusterId>,
     /// The cluster's API mode, cached once the scheduler reports that the mode is final.
     api_mode: OnceLock<ApiMode>,
@@ -175,16 +176,12 @@ impl Members {
     }
 
     fn update(&mut self, response: &pdpb::GetMembersResponse) {
-        let urls = |member: &pdpb::Member| -> Vec<String> {
-            let host_port = |url: &String| address::host_port_with_tls(url).ok().map(str::to_owned);
-            member.client_urls.iter().filter_map(host_port).collect()
-        };
-        let advertised: Vec<String> = response.members.iter().flat_map(urls).collect();
+        let advertised = advertised_addresses(response);
         if !advertised.is_empty() {
             self.advertised = advertised;
             self.count = response.members.len();
         }
-        self.leader = response.leader.as_ref().and_then(|leader| urls(leader).into_iter().next());
+        self.leader = response.leader.as_ref().and_then(|leader| addresses_of(leader).next());
     }
 
     fn channel(
@@ -250,7 +247,11 @@ macro_rules! calls {
                         request.header = self.header();
                         // A page of regions with the longest boundaries has about 40 MiB.
                         let mut pd = PdClient::new(channel).max_decoding_message_size(64 << 20);
-                        async move { pd.$call(request).await }
+                        async move {
+                            let response = pd.$call(request).await?;
+                            self.check_cluster(response.get_ref().header.as_ref())?;
+                            Ok(response)
+                        }
                     });
                     let response = rpc.await?;
                     check(response.header.as_ref())?;
@@ -384,7 +385,7 @@ impl Scheduler {
     }
 
     /// Pins this client to the cluster with the given ID. By default, the client adopts the ID of
-    /// the first cluster that responds.
+    /// its endpoints.
     #[must_use]
     pub fn of_cluster(self, id: ClusterId) -> Scheduler {
         Scheduler { cluster_id: OnceCell::from(id), ..self }
@@ -447,38 +448,6 @@ impl Scheduler {
         self.cluster_id.get_or_try_init(|| self.fetch_cluster_id()).await.map(drop)
     }
 
-    /// Sends `GetMembers` to all addresses concurrently, and returns the cluster ID from the first
-    /// successful response.
-    fn fetch_cluster_id(&self) -> RpcFuture<'_, ClusterId> {
-        Box::pin(async move {
-            let mut requests = FuturesUnordered::new();
-            for address in self.in_order() {
-                let channel = self.channel(&address)?;
-                requests.push(async move {
-                    let result = with_timeout(self.timeout, get_members(channel)).await;
-                    let result =
-                        result.and_then(|response| Ok((cluster_id_of(&response)?, response)));
-                    (address, result)
-                });
-            }
-
-            // The first valid response wins.
-            let mut failures = Vec::new();
-            while let Some((address, result)) = requests.next().await {
-                match result {
-                    Ok((cluster_id, response)) => {
-                        self.members.lock().record_first_response(address, &response);
-                        return Ok(cluster_id);
-                    }
-                    Err(reason) => failures.push(EndpointFailure { endpoint: address, reason }),
-                }
-            }
-
-            failures.sort_unstable_by(|a, b| a.endpoint.cmp(&b.endpoint));
-            Err(Error::SchedulerUnreachable { failures })
-        })
-    }
-
     /// Records a response from `address`. Refreshes the member list if the list is stale, or if the
     /// previous response came from a different member.
     pub(super) async fn record_response(&self, address: &str) {
@@ -487,6 +456,7 @@ impl Scheduler {
         };
         let Ok(channel) = self.channel(address) else { return };
         if let Ok(response) = with_timeout(time_limit.min(self.timeout), get_members(channel)).await
+            && cluster_id_of(&response) == Ok(self.cluster_id())
         {
             self.members.lock().update(&response);
         }
@@ -825,9 +795,9 @@ impl Scheduler {
         })
     }
 
-    /// Returns the cluster's API mode and key mode. PD lacks this RPC, because in TiKV the API mode
-    /// is a store setting. For PD, this method assumes the stores' default mode, v1.
-    pub(super) fn cluster_state(&self) -> RpcFuture<'_, ClusterState> {
+    /// Returns the cluster's API mode and key mode, or `None` for PD, which knows neither. For PD,
+    /// [`Scheduler::api_mode`] then returns the stores' default mode, v1.
+    pub(super) fn cluster_state(&self) -> RpcFuture<'_, Option<ClusterState>> {
         Box::pin(async move {
             match self.get_cluster_state().await {
                 Ok(state) => {
@@ -838,11 +808,11 @@ impl Scheduler {
                     if !state.api_mode_undecided {
                         self.api_mode.get_or_init(|| api_mode);
                     }
-                    Ok(ClusterState { api_mode, key_mode: wire::key_mode(state.key_mode) })
+                    Ok(Some(ClusterState { api_mode, key_mode: wire::key_mode(state.key_mode) }))
                 }
                 Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
-                    let api_mode = *self.api_mode.get_or_init(|| ApiMode::V1);
-                    Ok(ClusterState { api_mode, key_mode: None })
+                    self.api_mode.get_or_init(|| ApiMode::V1);
+                    Ok(None)
                 }
                 Err(error) => Err(error),
             }
@@ -892,6 +862,17 @@ impl Scheduler {
 
 async fn get_members(channel: Channel) -> Result<Response<pdpb::GetMembersResponse>, Status> {
     PdClient::new(channel).get_members(pdpb::GetMembersRequest::default()).await
+}
+
+/// Returns the client addresses of all members.
+fn advertised_addresses(response: &pdpb::GetMembersResponse) -> Vec<String> {
+    response.members.iter().flat_map(addresses_of).collect()
+}
+
+fn addresses_of(member: &pdpb::Member) -> impl Iterator<Item = String> {
+    let addresses =
+        member.client_urls.iter().filter_map(|url| address::host_port_with_tls(url).ok());
+    addresses.map(str::to_owned)
 }
 
 fn region_route(response: Result<pdpb::GetRegionResponse>) -> Result<Route> {

@@ -6,7 +6,10 @@ use proto::{errorpb, kvrpcpb as pb};
 use tonic::{Code as GrpcCode, Status};
 use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext, limits};
 
-use super::{commands::Connection, dial, export::COPY_SOURCE, scanner::ScanQuota, send_txn, wire};
+use super::{
+    commands::Connection, dial, export::COPY_SOURCE, scanner::ScanQuota, send_txn, tikv::Server,
+    wire,
+};
 use crate::{
     Checksum, Direction, Pair, Request, Response, TimeToLive,
     call::may_be_too_large,
@@ -107,7 +110,7 @@ pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
     if dial::is_transport(status) {
         return Err(dial::failure(status));
     }
-    if dial::is_store_waiting(status) {
+    if dial::is_store_waiting(status) || dial::is_unread(status) {
         return Err(Failure::NotSent(dial::reason(status)));
     }
 
@@ -158,6 +161,11 @@ struct RawRpc<'a> {
 }
 
 impl RawRpc<'_> {
+    /// TiKV orders a write with a compare-and-swap only if the write asks for it.
+    fn needs_cas_order(&self) -> bool {
+        self.store.server() == Server::Tikv
+    }
+
     async fn get(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
         let request = pb::RawGetRequest { context: Some(self.context), key, cf: cf_name(cf) };
 
@@ -176,8 +184,9 @@ impl RawRpc<'_> {
 
     async fn put(self, cf: Cf, key: Bytes, value: Bytes, ttl: u64) -> Result<Response, SendError> {
         let cf = cf_name(cf);
+        let for_cas = self.needs_cas_order();
         let request =
-            pb::RawPutRequest { context: Some(self.context), key, value, cf, ttl, for_cas: false };
+            pb::RawPutRequest { context: Some(self.context), key, value, cf, ttl, for_cas };
 
         let response = self.store.send(request).await?;
         check(response.region_error, &response.error, self.request_context)?;
@@ -198,6 +207,7 @@ impl RawRpc<'_> {
             None => vec![ttl_secs],
         };
         let request = pb::RawBatchPutRequest {
+            for_cas: self.needs_cas_order(),
             context: Some(self.context),
             pairs: pairs.into_iter().map(wire::pair_to_proto).collect(),
             cf: cf_name(cf),
@@ -212,10 +222,10 @@ impl RawRpc<'_> {
 
     async fn delete(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
         let request = pb::RawDeleteRequest {
+            for_cas: self.needs_cas_order(),
             context: Some(self.context),
             key,
             cf: cf_name(cf),
-            for_cas: false,
         };
 
         let response = self.store.send(request).await?;
@@ -225,10 +235,10 @@ impl RawRpc<'_> {
 
     async fn batch_delete(self, cf: Cf, keys: Vec<Bytes>) -> Result<Response, SendError> {
         let request = pb::RawBatchDeleteRequest {
+            for_cas: self.needs_cas_order(),
             context: Some(self.context),
             keys,
             cf: cf_name(cf),
-            for_cas: false,
         };
 
         let response = self.store.send(request).await?;
@@ -349,6 +359,8 @@ mod tests {
         let mut waiting = Status::unavailable("waiting");
         waiting.metadata_mut().insert(dial::STORE_WAITING_KEY, "true".parse().unwrap());
         assert!(matches!(classify_status(&waiting), Err(Failure::NotSent(_))));
+
+        assert!(matches!(classify_status(&dial::unread(String::new())), Err(Failure::NotSent(_))));
 
         let undetermined = Status::unavailable("the store stopped [TK5009]; try: read the key");
         assert_eq!(

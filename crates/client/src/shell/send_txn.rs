@@ -485,6 +485,9 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
             (Some(code), message) => return Err(StoreError::Refused { code, message }),
             (None, message) => KeyError::Aborted(message),
         }
+    } else if error.retryable.contains("TxnLockNotFound") {
+        // TiKV 8.5 and earlier report this error only as text.
+        KeyError::LockNotFound { key: Bytes::new() }
     } else if !error.retryable.is_empty() {
         return Err(StoreError::NotNow(error.retryable));
     } else {
@@ -616,6 +619,10 @@ mod tests {
             ..pb::KeyError::default()
         };
         assert_eq!(key_error(missing), Ok(KeyError::LockNotFound { key: "k".into() }));
+
+        let retryable = "Error(Txn(Error(Mvcc(Error(TxnLockNotFound { start_ts: 5 })))))".into();
+        let from_tikv = pb::KeyError { retryable, ..pb::KeyError::default() };
+        assert_eq!(key_error(from_tikv), Ok(KeyError::LockNotFound { key: Bytes::new() }));
 
         let rolled_back = pb::WriteConflict {
             conflict_commit_ts: 7,

@@ -16,7 +16,7 @@ use crate::{
     scan::Cursor,
     txn::{
         Command, Commit, CommitMode, HeartBeat, Input, Locking, Lookup, Machine, Output, Read,
-        Transaction as Core, TxnResponse, lock::LockIntent, read,
+        Transaction as Core, TxnResponse, lock::LockIntent, read, transaction::Reads,
     },
 };
 
@@ -25,11 +25,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client for running transactions. Clones are cheap.
 ///
-/// Transactions are atomic and use snapshot isolation: they read the data as of their start
-/// timestamp. An *optimistic* transaction detects conflicts when it commits
-/// ([`Error::WriteConflict`]). A *pessimistic* transaction locks each key that it writes or reads
-/// for update, and waits for other transactions' locks. Snapshot isolation permits write skew, which
-/// a [serializable](TxnClient::begin_serializable) transaction prevents.
+/// Transactions are atomic, and read the data as of their start timestamp. [`begin`](TxnClient::begin)
+/// starts a serializable transaction. The [optimistic](TxnClient::begin_optimistic) and
+/// [pessimistic](TxnClient::begin_pessimistic) ones use snapshot isolation, which permits write skew.
 ///
 /// After an error of kind [`Kind::Conflict`], retrying in a new transaction may succeed. After
 /// [`Error::Undetermined`], the transaction may have committed. After any other error, the
@@ -64,22 +62,6 @@ impl TxnClient {
         self
     }
 
-    /// Begins an optimistic transaction.
-    ///
-    /// # Errors
-    /// Returns an error if the scheduler is unreachable.
-    pub async fn begin(&self) -> Result<Transaction> {
-        self.begin_with(Locking::Optimistic).await
-    }
-
-    /// Begins a pessimistic transaction.
-    ///
-    /// # Errors
-    /// Returns an error if the scheduler is unreachable.
-    pub async fn begin_pessimistic(&self) -> Result<Transaction> {
-        self.begin_with(Locking::Pessimistic).await
-    }
-
     /// Begins a serializable transaction. It behaves as if all its reads and writes happened at its
     /// commit timestamp, which also excludes phantoms.
     ///
@@ -89,9 +71,39 @@ impl TxnClient {
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
-    pub async fn begin_serializable(&self) -> Result<Transaction> {
+    pub async fn begin(&self) -> Result<Transaction> {
         let start_ts = self.timestamp().await?;
         Ok(self.open(Core::serializable(start_ts, self.mode, self.now())))
+    }
+
+    /// The same as [`TxnClient::begin`], for code that states its isolation level.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn begin_serializable(&self) -> Result<Transaction> {
+        self.begin().await
+    }
+
+    /// Begins an optimistic transaction with snapshot isolation. Its commit fails with
+    /// [`Error::WriteConflict`] only if a key that it writes or locks has changed.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn begin_optimistic(&self) -> Result<Transaction> {
+        self.begin_with(Locking::Optimistic).await
+    }
+
+    /// Begins a pessimistic transaction with snapshot isolation. It locks each key that it writes or
+    /// reads for update, and waits for the locks of other transactions.
+    ///
+    /// Locking a key fails with [`Error::WriteConflict`] if the transaction has read that key from its
+    /// snapshot, and the value has changed since. [`Transaction::get_for_update`] in place of that
+    /// read avoids the conflict.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn begin_pessimistic(&self) -> Result<Transaction> {
+        self.begin_with(Locking::Pessimistic).await
     }
 
     /// Runs `body` in a serializable transaction and commits it. After a conflict, runs a clone of
@@ -117,7 +129,7 @@ impl TxnClient {
         let deadline = self.now().saturating_add(self.options.timeout);
         let mut backoff = Backoff::new(self.client.next_seed());
         loop {
-            let mut txn = self.begin_serializable().await?;
+            let mut txn = self.begin().await?;
             let value = body.clone()(&mut txn).await?;
             let Err(error) = txn.commit().await else { return Ok(value) };
 
@@ -452,7 +464,7 @@ impl Transaction {
         self.core.start_ts()
     }
 
-    /// Makes the commit validate all later reads, as a [serializable](TxnClient::begin_serializable)
+    /// Makes the commit validate all later reads, as a [serializable](TxnClient::begin)
     /// transaction does. A function that relies on this isolation can then run in any transaction.
     pub fn make_serializable(&mut self) {
         self.core.make_serializable();
@@ -521,16 +533,21 @@ impl Transaction {
     /// Starts a scan in pages, which sees the transaction as of this call. The transaction can keep
     /// writing, but the scan does not see those writes.
     pub fn scanner(&self, options: ScanOptions) -> Scanner {
+        self.recording_scanner(options, Reads::record)
+    }
+
+    fn recording_scanner(
+        &self,
+        options: ScanOptions,
+        record: fn(&Reads, &Command, &[Pair]),
+    ) -> Scanner {
         let reads = Arc::downgrade(self.core.reads());
-        let source = Source::Txn { version: self.start_ts(), reads };
+        let source = Source::Txn { version: self.start_ts(), reads, record };
         Scanner::new(&self.txns.client, self.txns.options, source, self.core.cursor(options))
     }
 
-    /// Reads from the snapshot. A serializable transaction records the result.
+    /// Reads from the snapshot. The transaction records the read if its mode needs that.
     async fn read(&self, command: Command) -> Result<Vec<Pair>> {
-        if !self.core.is_serializable() {
-            return self.txns.read(command).await;
-        }
         let pairs = self.txns.read(command.clone()).await?;
         self.core.on_read(&command, &pairs);
         Ok(pairs)
@@ -557,7 +574,7 @@ impl Transaction {
         let key = key.into();
         if self.core.locking() == Locking::Pessimistic {
             match self.core.locked_value(&key) {
-                Some(None) => {}
+                Some(None) => self.lock([key.clone()], LockIntent::Nothing).await?,
                 Some(Some(_)) => return Err(Error::KeyExists { key }),
                 None => self.lock([key.clone()], LockIntent::Absence).await?,
             }
@@ -582,7 +599,8 @@ impl Transaction {
     /// # Errors
     /// Returns an error if the keys cannot be read or locked. The transaction is then unchanged.
     pub async fn delete_range(&mut self, range: KeyRange) -> Result<usize> {
-        let pairs = self.scan_with(range, usize::MAX, Direction::Forward, true).await?;
+        let options = ScanOptions::at_once(range, usize::MAX, Direction::Forward, true);
+        let pairs = self.recording_scanner(options, Reads::record_hidden).collect().await?;
         let keys: Vec<Bytes> = pairs.into_iter().map(|pair| pair.key).collect();
         self.lock(keys.clone(), LockIntent::Nothing).await?;
 
@@ -673,8 +691,9 @@ impl Transaction {
                 return Ok(());
             };
             let turn = Arc::clone(self.lock_turn.get_or_insert_default()).lock_owned().await;
-            let locked = self.txns.lock(plan.clone(), turn).await?;
-            self.core.on_locked(plan, locked);
+            let locked = self.txns.lock(plan.clone(), turn).await;
+            self.report_changed_read(locked.as_ref().err());
+            self.core.on_locked(plan, locked?);
 
             self.start_heart_beat(self.core.heart_beat());
             Ok(())
@@ -721,15 +740,16 @@ impl Transaction {
             let finished = self.txns.drive(commit).await;
             self.stop_heart_beat();
             self.txns.spawn_cleanup(finished.then);
-
-            // Only a failed validation has no conflict timestamp. The stores count other conflicts.
-            if let Err(Error::WriteConflict { conflict_commit_ts: TimeStamp::ZERO, key, .. }) =
-                &finished.result
-            {
-                self.report_conflict(key.clone());
-            }
+            self.report_changed_read(finished.result.as_ref().err());
             finished.result
         })
+    }
+
+    /// Only a changed read has no conflict timestamp. The stores count the other conflicts.
+    fn report_changed_read(&self, error: Option<&Error>) {
+        if let Some(Error::WriteConflict { conflict_commit_ts: TimeStamp::ZERO, key, .. }) = error {
+            self.report_conflict(key.clone());
+        }
     }
 
     /// Counts a conflict on `key` in `tinykv top`. Call this if you abandon a write because the key

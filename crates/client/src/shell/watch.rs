@@ -173,7 +173,7 @@ impl Client {
         options: &'a WatchOptions,
     ) -> BoxFuture<'a, Result<Option<KeyMode>>> {
         Box::pin(async move {
-            let state = self.reported_state().await?;
+            let state = self.cluster_state().await?;
             let key_mode = match (state.api_mode, state.key_mode, options.key_mode) {
                 (ApiMode::V1, Some(pinned), Some(named)) if named != pinned => {
                     let message = format!("cannot watch {named} keys: the key mode is {pinned}");

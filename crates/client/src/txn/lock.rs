@@ -6,17 +6,20 @@
 //! A key that the transaction already holds is only read. A store may have lost its lock, and locking
 //! the key again would hide that loss from the prewrite.
 //!
+//! If the transaction has read a key from its snapshot, the request compares that value with the
+//! latest one. A difference is a write conflict, because a write based on the read would lose an update.
+//!
 //! On failure, the locks acquired by this request are released ([`Finished::then`]). Locks that the
 //! transaction held before are kept.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
 use types::{Bytes, TimeStamp};
 
 use super::{
     command::{Command, KeyError, LockKeys, Reply, TxnResponse},
     machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
-    read,
+    read::{self, Read},
     resolve::{Resolver, ResolverInput, Step},
 };
 use crate::{Error, Result, backoff::BackoffReason, request::Pair};
@@ -48,6 +51,8 @@ pub struct Plan {
     /// The subset of `keys` that the transaction has already locked. These keys stay locked even if
     /// the request fails.
     pub held: Vec<Bytes>,
+    /// The subset of `keys` that must still have their values from the transaction's snapshot.
+    pub read: Vec<Bytes>,
     /// Whether to also read the values or check that the keys do not exist.
     pub wish: LockIntent,
     /// The transaction's primary key.
@@ -91,6 +96,8 @@ enum State {
     Locking,
     /// Resolving locks that blocked the request.
     Resolving(Box<Resolver>),
+    /// Reading the snapshot's values of the keys in [`Plan::read`].
+    Comparing(Box<Read>),
 }
 
 /// The state machine for one pessimistic lock request.
@@ -103,6 +110,7 @@ pub struct Lock {
     pairs: Vec<Pair>,
     state: State,
     budget: RetryBudget,
+    seed: u64,
 }
 
 impl Lock {
@@ -115,6 +123,7 @@ impl Lock {
             pairs: Vec::new(),
             state: State::FetchingForUpdateTs,
             budget: RetryBudget::new("lock", timeout, seed),
+            seed,
         }
     }
 
@@ -144,6 +153,7 @@ impl Lock {
                 self.resolve(now, resolver, ResolverInput::Timestamp(ts?))
             }
             (State::Resolving(_), Input::Timer) => self.lock(now),
+            (State::Comparing(read), input) => self.compare(now, read, input),
         }
     }
 
@@ -176,7 +186,45 @@ impl Lock {
         let mut held: BTreeSet<&Bytes> = BTreeSet::new();
         held.extend(self.plan.held.iter());
         self.remaining_keys.retain(|key| !held.contains(key));
-        if self.remaining_keys.is_empty() { Ok(self.finish()) } else { self.lock(now) }
+        if self.remaining_keys.is_empty() { self.on_locked(now) } else { self.lock(now) }
+    }
+
+    fn on_locked(&mut self, now: Duration) -> Result<Output<Finished>> {
+        self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        if self.plan.read.is_empty() {
+            return Ok(self.finish());
+        }
+
+        let at = read::at(self.plan.start_ts);
+        let command = Command::BatchGet { keys: self.plan.read.clone(), at };
+        let read = Read::new(command, self.budget.deadline().saturating_sub(now), self.seed);
+        self.compare(now, Box::new(read), Input::Start)
+    }
+
+    fn compare(
+        &mut self,
+        now: Duration,
+        mut read: Box<Read>,
+        input: Input,
+    ) -> Result<Output<Finished>> {
+        let mut snapshot = match read.step(now, input).nested() {
+            ControlFlow::Continue(pairs) => pairs?,
+            ControlFlow::Break(output) => {
+                self.state = State::Comparing(read);
+                return Ok(output);
+            }
+        };
+        snapshot.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+
+        let has_changed = |key: &&Bytes| value_of(&snapshot, key) != value_of(&self.pairs, key);
+        if let Some(key) = self.plan.read.iter().find(has_changed) {
+            return Err(Error::WriteConflict {
+                start_ts: self.plan.start_ts,
+                conflict_commit_ts: TimeStamp::ZERO,
+                key: key.clone(),
+            });
+        }
+        Ok(self.finish())
     }
 
     fn finish(&mut self) -> Output<Finished> {
@@ -184,7 +232,6 @@ impl Lock {
         if self.plan.wish != LockIntent::Values {
             pairs.clear();
         }
-        pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         let locked = Locked { pairs, for_update_ts: self.for_update_ts };
         Output::Done(Finished { result: Ok(locked), then: None })
     }
@@ -194,7 +241,11 @@ impl Lock {
         let command = Command::Lock(LockKeys {
             keys: self.remaining_keys.clone(),
             must_not_exist: self.plan.wish == LockIntent::Absence,
-            wants_values: self.plan.wish == LockIntent::Values,
+            wants_values: match self.plan.wish {
+                LockIntent::Nothing => !self.plan.read.is_empty(),
+                LockIntent::Values => true,
+                LockIntent::Absence => false,
+            },
             primary: self.plan.primary.clone(),
             start_ts: self.plan.start_ts,
             for_update_ts: self.for_update_ts,
@@ -222,7 +273,7 @@ impl Lock {
             (&response.reply, &response.errors[..], &response.left)
         {
             self.for_update_ts = *commit_ts;
-            return Ok(self.finish());
+            return self.on_locked(now);
         }
 
         let mut locks = Vec::new();
@@ -243,7 +294,7 @@ impl Lock {
             return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
 
-        let Some(unfinished) = response.left else { return Ok(self.finish()) };
+        let Some(unfinished) = response.left else { return self.on_locked(now) };
 
         // Resolve the blocking locks, and then lock the remaining keys.
         if let Command::Lock(unfinished) = *unfinished {
@@ -281,6 +332,11 @@ impl Lock {
         self.state = State::Resolving(resolver);
         Ok(output)
     }
+}
+
+/// Returns the value of `key` in the sorted `pairs`.
+fn value_of<'a>(pairs: &'a [Pair], key: &Bytes) -> Option<&'a Bytes> {
+    pairs.binary_search_by(|pair| pair.key.cmp(key)).ok().map(|index| &pairs[index].value)
 }
 
 impl Machine for Lock {

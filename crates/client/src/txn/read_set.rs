@@ -12,7 +12,7 @@ use super::command::{Command, ReadAt};
 use crate::request::{Direction, Pair};
 
 /// The approximate memory of one recorded read, without its keys.
-const READ_OVERHEAD_BYTES: usize = 128;
+pub(super) const READ_OVERHEAD_BYTES: usize = 128;
 
 /// A set copies values until it has reached this size, and hashes the rest. Copying and comparing
 /// are much faster than hashing.

@@ -1,6 +1,7 @@
 //! Tests of the transaction state machines against the mock cluster, whose stores run the real
 //! transaction commands.
 
+mod lost_updates;
 mod serializable;
 
 use std::{collections::BTreeMap, time::Duration};

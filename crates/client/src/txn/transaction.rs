@@ -7,7 +7,11 @@
 //! This module does no I/O. It only produces plans for the state machines and commands for the
 //! stores.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use types::{Bytes, KeyRange, TimeStamp, limits, marks::mutant, sync::Mutex};
 
@@ -17,6 +21,7 @@ use super::{
     commit,
     lock::{self, LockIntent, Locked},
     read,
+    read_keys::ReadKeys,
     read_set::ReadSet,
 };
 use crate::{
@@ -65,14 +70,28 @@ pub enum Lookup {
     Ask(Command),
 }
 
-/// The recorded reads of a transaction, or `None` under snapshot isolation.
+/// The recorded reads of a transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Reads(Mutex<Option<ReadSet>>);
+pub(crate) struct Reads {
+    /// The reads that the commit validates, or `None` unless the transaction is serializable.
+    results: Mutex<Option<ReadSet>>,
+    /// The keys that a lock request compares, or `None` unless the transaction is pessimistic.
+    keys: Option<Mutex<ReadKeys>>,
+}
 
 impl Reads {
+    /// Records a read whose result the application sees.
     pub(crate) fn record(&self, command: &Command, pairs: &[Pair]) {
-        if let Some(reads) = &mut *self.0.lock() {
-            reads.record(command, pairs);
+        self.record_hidden(command, pairs);
+        if let Some(keys) = &self.keys {
+            keys.lock().record(command, pairs);
+        }
+    }
+
+    /// Records a read from which the application cannot compute a value.
+    pub(crate) fn record_hidden(&self, command: &Command, pairs: &[Pair]) {
+        if let Some(results) = &mut *self.results.lock() {
+            results.record(command, pairs);
         }
     }
 }
@@ -88,17 +107,19 @@ pub struct Transaction {
     /// The pessimistically locked keys. The value is `None` if the key has not been read, and
     /// `Some(None)` if the key does not exist.
     locked: BTreeMap<Bytes, Option<Option<Bytes>>>,
+    /// The locked keys that are known to have the same value as in the snapshot.
+    unchanged: BTreeSet<Bytes>,
     /// The primary key, which is the first key that was pessimistically locked.
     primary: Option<Bytes>,
     /// The timestamp at which the primary key was locked.
     for_update_ts: TimeStamp,
-    /// The reads of a serializable transaction. Its scans share them.
+    /// The transaction's scans share its reads.
     reads: Arc<Reads>,
 }
 
 impl Transaction {
     /// Creates a transaction that reads at `start_ts`. `now` is the time at which that timestamp
-    /// was fetched.
+    /// was fetched. The driver must report every read with [`Self::on_read`].
     pub fn new(
         start_ts: TimeStamp,
         locking: Locking,
@@ -112,14 +133,18 @@ impl Transaction {
             started_at: now,
             buffer: Buffer::default(),
             locked: BTreeMap::new(),
+            unchanged: BTreeSet::new(),
             primary: None,
             for_update_ts: TimeStamp::ZERO,
-            reads: Arc::default(),
+            reads: Arc::new(Reads {
+                results: Mutex::default(),
+                keys: (locking == Locking::Pessimistic).then(Mutex::default),
+            }),
         }
     }
 
-    /// Creates a serializable transaction, which is optimistic. The driver must report every read
-    /// with [`Self::on_read`], and must pass [`Self::read_set`] to the commit.
+    /// Creates a serializable transaction, which is optimistic. The driver must pass
+    /// [`Self::read_set`] to the commit.
     pub fn serializable(start_ts: TimeStamp, mode: CommitMode, now: Duration) -> Transaction {
         let mut txn = Transaction::new(start_ts, Locking::Optimistic, mode, now);
         txn.make_serializable();
@@ -128,12 +153,12 @@ impl Transaction {
 
     /// Starts to record reads, in either locking mode.
     pub fn make_serializable(&mut self) {
-        self.reads.0.lock().get_or_insert_default();
+        self.reads.results.lock().get_or_insert_default();
     }
 
     /// Returns whether the transaction is serializable.
     pub fn is_serializable(&self) -> bool {
-        self.reads.0.lock().is_some()
+        self.reads.results.lock().is_some()
     }
 
     /// Records that a read command of this transaction has returned `pairs`.
@@ -143,13 +168,9 @@ impl Transaction {
 
     /// Returns the reads that the commit must validate. Under snapshot isolation, there are none.
     pub fn read_set(&self) -> ReadSet {
-        let Some(mut reads) = self.reads.0.lock().clone() else { return ReadSet::default() };
+        let Some(mut reads) = self.reads.results.lock().clone() else { return ReadSet::default() };
 
-        // A pessimistic lock does not notice the writes between the snapshot and the lock.
-        if self.locking == Locking::Pessimistic && !mutant!("serializable_trusts_late_locks") {
-            return reads;
-        }
-
+        // The prewrite or the pessimistic lock of a written key covers its read.
         for (key, entry) in &self.buffer {
             if *entry != Entry::CheckNotExists {
                 reads.remove_key(key);
@@ -331,7 +352,7 @@ impl Transaction {
     }
 
     /// Returns the plan for pessimistically locking `keys`. Returns `None` if all keys are already
-    /// locked and any requested values are known.
+    /// locked, any requested values are known, and no read of them needs a comparison.
     pub fn lock_plan(
         &self,
         keys: impl IntoIterator<Item = Bytes>,
@@ -341,7 +362,8 @@ impl Transaction {
             None => true,
             Some(value) => intent != LockIntent::Nothing && value.is_none(),
         };
-        let mut keys: Vec<Bytes> = keys.into_iter().filter(is_missing).collect();
+        let is_needed = |key: &Bytes| is_missing(key) || self.may_be_outdated(key);
+        let mut keys: Vec<Bytes> = keys.into_iter().filter(is_needed).collect();
         keys.sort_unstable();
         keys.dedup();
 
@@ -349,6 +371,7 @@ impl Transaction {
         let held = keys.iter().filter(|key| self.locked.contains_key(*key)).cloned().collect();
         Some(lock::Plan {
             held,
+            read: keys.iter().filter(|key| self.may_be_outdated(key)).cloned().collect(),
             wish: intent,
             primary: self.primary.clone().unwrap_or(first),
             start_ts: self.start_ts,
@@ -359,12 +382,23 @@ impl Transaction {
         })
     }
 
+    /// Returns whether a write of `key` may depend on a read that another transaction has outdated.
+    fn may_be_outdated(&self, key: &Bytes) -> bool {
+        // Once the transaction has written a key, its reads return that write.
+        !self.buffer.contains_key(key)
+            && !self.unchanged.contains(key)
+            && self.reads.keys.as_ref().is_some_and(|keys| keys.lock().contains(key))
+            && !mutant!("serializable_trusts_late_locks")
+    }
+
     /// Records that the keys of `plan` have been locked.
     pub fn on_locked(&mut self, plan: lock::Plan, locked: Locked) {
         if self.primary.is_none() {
             self.primary = Some(plan.primary);
             self.for_update_ts = locked.for_update_ts;
         }
+
+        self.unchanged.extend(plan.read);
 
         let mut values: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         values.extend(locked.pairs.into_iter().map(|pair| (pair.key, pair.value)));

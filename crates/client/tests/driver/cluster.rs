@@ -97,6 +97,7 @@ impl Cluster {
     /// Starts the servers, with a single region that covers all keys and is led by store 1.
     pub(crate) fn start(schedulers: usize, stores: u64) -> Cluster {
         let world = Shared::default();
+        world.lock().state = Some((ApiMode::V1Ttl, KeyMode::Raw));
         let timestamp_requests = Arc::new(AtomicU64::new(0));
         let listen = || {
             let listener =

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cluster;
+mod tikv;
 
 use std::{collections::BTreeSet, fmt::Debug, sync::atomic::Ordering, time::Duration};
 
@@ -165,12 +166,15 @@ async fn large_values_round_trip() {
 }
 
 #[tokio::test]
-async fn lost_write_response_is_undetermined_unless_retryable() {
+async fn lost_write_response_is_undetermined_unless_resends_are_requested() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
-    let raw = client.raw();
-    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
-    raw.put("a", "1").await.unwrap();
+    let raw = client.raw().with_ambiguous_writes(AmbiguousWrites::Retry);
+    for resending in [raw.clone(), client.for_bulk_work().raw(), client.with_standby_token(1).raw()]
+    {
+        cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
+        resending.put("a", "1").await.unwrap();
+    }
 
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
     let error = raw.compare_and_swap("b", None, Some("1".into()), None).await.unwrap_err();
@@ -178,8 +182,7 @@ async fn lost_write_response_is_undetermined_unless_retryable() {
     assert_eq!(raw.get("b").await, Ok(Some("1".into())));
 
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
-    let strict = raw.clone().with_ambiguous_writes(AmbiguousWrites::Report);
-    assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
+    assert_eq!(client.raw().put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
 
     // An explicit undetermined error from the store is not retried, even for a put.
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable(
@@ -204,7 +207,7 @@ async fn concurrent_requests_are_batched_and_stream_reopens() {
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let put_many = async || {
         let puts = (0..500).map(|n| {
-            let raw = client.raw();
+            let raw = client.raw().with_ambiguous_writes(AmbiguousWrites::Retry);
             async move { raw.put(format!("{n}"), "v").await }
         });
         futures_util::future::join_all(puts).await.into_iter().find_map(Result::err)
@@ -218,13 +221,11 @@ async fn concurrent_requests_are_batched_and_stream_reopens() {
     let messages = cluster.messages() - before;
     assert!(messages < 20, "{messages} messages for 500 puts");
 
-    // Commands in flight on a broken stream are retried by default, and reported as undetermined in
-    // `Report` mode.
+    // Commands in flight on a broken stream are resent on request, and undetermined by default.
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
     assert_eq!(put_many().await, None);
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
-    let strict = client.raw().with_ambiguous_writes(AmbiguousWrites::Report);
-    assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
+    assert_eq!(client.raw().put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
     cluster.kill_store(1).await;
     let impatient = client.raw().with_timeout(Duration::from_millis(300));
     let error = failure(async || impatient.get("a").await).await;

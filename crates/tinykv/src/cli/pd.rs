@@ -12,7 +12,8 @@ use super::{CliError, Exit, Global, config};
 
 /// Returns a client with the endpoints, timeout and TLS options in `global`.
 pub(super) fn admin(global: &Global) -> Result<AdminClient, CliError> {
-    Ok(AdminClient::new(&global.endpoints(), config::security(global)?, global.timeout))
+    let admin = AdminClient::new(&global.endpoints(), config::security(global)?, global.timeout);
+    Ok(admin.for_tinykv_only())
 }
 
 /// Sends a request for `path`, relative to `/pd/api/v1`, and returns the JSON response.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, ClusterState};
+use client::{AmbiguousWrites, CallOptions, Client};
 use types::{ApiMode, Code, KeyMode, parse::address};
 
 use super::{Servers, split::split_keys};
@@ -16,11 +16,12 @@ use crate::{
 /// How long to wait for region splits to finish.
 const SPLIT_SECONDS: u64 = 30;
 
-/// A connected client and the cluster state that it reported.
+/// A connected client and the key mode that it reported.
 #[derive(Debug)]
 pub(crate) struct ClusterHandle {
     client: Client,
-    state: ClusterState,
+    /// `None` if the key mode is not pinned, or if the cluster runs TiKV.
+    key_mode: Option<KeyMode>,
 }
 
 impl ClusterHandle {
@@ -38,21 +39,32 @@ impl ClusterHandle {
             None => (load.api != ApiMode::V1).then_some(load.api),
         };
         let options = client::Options {
+            call: CallOptions {
+                ambiguous_writes: AmbiguousWrites::Retry,
+                ..CallOptions::default()
+            },
             connections_per_store: load.connections(),
             batch: load.batch,
             api_mode,
             ..client::Options::default()
         };
         let client = Client::with_security(endpoints, options, load.security.clone()).await?;
-        let state = client.cluster_state().await?;
-        let state = ClusterState { api_mode: api_mode.unwrap_or(state.api_mode), ..state };
-        Ok(ClusterHandle { client, state })
+        let key_mode = if client.is_tikv() { None } else { client.cluster_state().await?.key_mode };
+        Ok(ClusterHandle { client, key_mode })
     }
 
     /// Returns the API that `workload` will use, or an error if the cluster does not accept that
     /// API.
     pub(crate) fn api_of(&self, workload: Workload, load: &LoadArgs) -> Result<Api, Error> {
-        let api = workload.api().or(load.txns.over).unwrap_or_else(|| self.default_api());
+        let api = match workload.api().or(load.txns.over) {
+            Some(api) => api,
+            None if self.client.is_tikv() => {
+                let message =
+                    "TiKV does not report its kind of keys: pass --over raw or --over txn";
+                return Err(client::Error::refused(Code::InvalidRequest, message).into());
+            }
+            None => self.default_api(),
+        };
         self.check(api)?;
         Ok(api)
     }
@@ -64,13 +76,13 @@ impl ClusterHandle {
 
     /// Returns the cluster's API mode.
     pub(crate) fn api_mode(&self) -> ApiMode {
-        self.state.api_mode
+        self.client.api_mode()
     }
 
     /// Returns the default API for the cluster: `Txn` if the cluster accepts only transactional
     /// data, and `Raw` otherwise.
     fn default_api(&self) -> Api {
-        match (self.api_mode(), self.state.key_mode) {
+        match (self.api_mode(), self.key_mode) {
             (ApiMode::V1, Some(KeyMode::Txn)) => Api::Txn,
             _ => Api::Raw,
         }
@@ -79,7 +91,7 @@ impl ClusterHandle {
     /// Rejects an API that the cluster does not accept, so that the run fails before measuring.
     fn check(&self, api: Api) -> Result<(), Error> {
         let reject = |code, message: &str| Err(client::Error::refused(code, message).into());
-        match (self.api_mode(), self.state.key_mode, api) {
+        match (self.api_mode(), self.key_mode, api) {
             (ApiMode::V1, Some(KeyMode::Raw), Api::Txn) => {
                 reject(Code::KeyModeConflict, "cannot run transactions: the cluster holds raw data")
             }

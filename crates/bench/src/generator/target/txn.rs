@@ -281,7 +281,7 @@ impl TxnConnection {
     async fn begin(&self) -> client::Result<Transaction> {
         match self.locking {
             Locking::Optimistic if self.is_serializable => self.txns.begin_serializable().await,
-            Locking::Optimistic => self.txns.begin().await,
+            Locking::Optimistic => self.txns.begin_optimistic().await,
             Locking::Pessimistic => self.txns.begin_pessimistic().await,
         }
     }
@@ -290,7 +290,7 @@ impl TxnConnection {
     async fn run_once(&self, op: &Op) -> Result<(), Failure> {
         match op {
             Op::Get { key } => {
-                let value = self.txns.begin().await?.get(self.user_key(key)).await?;
+                let value = self.txns.begin_optimistic().await?.get(self.user_key(key)).await?;
                 Ok(self.verify(key, value.as_ref())?)
             }
             Op::Scan { start, limit } => {
@@ -298,7 +298,8 @@ impl TxnConnection {
                     start: self.user_key(start),
                     end: self.user_key(self.dataset.end()),
                 };
-                let pairs = self.txns.begin().await?.scan(range, *limit as usize).await?;
+                let pairs =
+                    self.txns.begin_optimistic().await?.scan(range, *limit as usize).await?;
                 if pairs.is_empty() {
                     return Err(OpError::Missing.into());
                 }
@@ -337,8 +338,11 @@ impl TxnConnection {
 
     async fn read_and_write(&self, Txn { reads, writes }: &Txn) -> Result<(), Failure> {
         // A read-only transaction needs no locks.
-        let mut txn =
-            if writes.is_empty() { self.txns.begin().await? } else { self.begin().await? };
+        let mut txn = if writes.is_empty() {
+            self.txns.begin_optimistic().await?
+        } else {
+            self.begin().await?
+        };
 
         match &reads[..] {
             [] => {}

@@ -19,24 +19,10 @@ use crate::{
 const PROBE_KEY: &str = "probe";
 
 impl Client {
-    /// Fetches the cluster's modes like [`Client::cluster_state`], but never assumes them.
-    ///
-    /// # Errors
-    /// Returns [`Code::Unsupported`] if the scheduler does not report the modes. PD does not, but
-    /// every version of tinykv does.
+    /// The same as [`Client::cluster_state`].
+    #[doc(hidden)]
     pub async fn reported_state(&self) -> Result<ClusterState> {
-        match self.inner.scheduler.get_cluster_state().await {
-            Ok(_) => self.cluster_state().await,
-            Err(error) if error.code() == Code::Unsupported => {
-                let message = format!(
-                    "cluster {} is not a tinykv cluster, so its API mode and key mode are \
-                     unknown (`tinykv copy --from` can read TiKV)",
-                    self.cluster_id()
-                );
-                Err(Error::refused(Code::Unsupported, message))
-            }
-            Err(error) => Err(error),
-        }
+        self.cluster_state().await
     }
 
     /// Derives the API mode from the V1 reads that a store rejects. A TTL request cannot serve as
@@ -62,7 +48,9 @@ impl Client {
     #[must_use]
     pub fn for_copy(&self, api_mode: ApiMode) -> Client {
         let scope = Some(Scope::of(api_mode));
-        Client { scope, request_source: COPY_SOURCE, ..self.clone() }.with_full_keys()
+        let stated_api_mode = Some(api_mode);
+        Client { scope, stated_api_mode, request_source: COPY_SOURCE, ..self.clone() }
+            .with_full_keys()
     }
 
     /// Returns the size at which the stores split regions, or `None` if the scheduler does not know it.
