@@ -29,7 +29,7 @@ jobs:
           cache: false
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny

@@ -1,4 +1,4 @@
-// Lists the keys of a prefix, changes one, and sees that change in a watch. Needs only Node.js 20.
+// Lists the keys of a prefix, changes one, and sees that change in a watch. Needs only Node.js.
 //
 //     node examples/node/config.js 127.0.0.1:2379
 

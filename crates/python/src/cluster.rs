@@ -180,7 +180,7 @@ impl Cluster {
         let left = &self.searches_left;
         let mut missed = None;
         if let Some(range) = range
-            && left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
+            && left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
             && let Ok(client) = self.client().await
         {
             missed = client.missed_key_mode(used, range).await;

@@ -81,7 +81,7 @@ impl KeyModeCell {
     /// Sets the mode unless it is already known. Returns the mode that is now in effect.
     pub(crate) fn get_or_set(&self, mode: KeyMode) -> KeyMode {
         let set = |bits| (bits & (RAW | TXN) == 0).then_some(bits | to_bits(mode));
-        match self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, set) {
+        match self.0.try_update(Ordering::AcqRel, Ordering::Acquire, set) {
             Ok(_) => mode,
             Err(bits) if bits & RAW != 0 => KeyMode::Raw,
             Err(_) => KeyMode::Txn,
@@ -96,7 +96,7 @@ impl KeyModeCell {
     /// Makes the mode unknown. Returns false, and changes nothing, if a guard exists.
     pub(crate) fn try_forget(&self) -> bool {
         let clear = |bits| (bits < GUARD).then_some(0);
-        self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, clear).is_ok()
+        self.0.try_update(Ordering::AcqRel, Ordering::Acquire, clear).is_ok()
     }
 
     /// Marks the mode as deleted from this store's engine.

@@ -48,6 +48,6 @@ pub(crate) fn install(root: &Path) -> anyhow::Result<PathBuf> {
     let mut npm = with_timeout(TIMEOUT, "npm");
     npm.current_dir(&dir).args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"]);
     capture(&mut npm)
-        .context("cannot install the npm packages: Node.js 20 or later is required")?;
+        .context("cannot install the npm packages: Node.js 26 or later is required")?;
     Ok(dir)
 }

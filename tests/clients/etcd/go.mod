@@ -1,6 +1,6 @@
 module etcd
 
-go 1.25.12
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/api/v3 v3.5.15

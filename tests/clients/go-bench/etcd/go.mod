@@ -4,7 +4,7 @@
 // Build the server in this directory with: go build -o DIRECTORY/etcd go.etcd.io/etcd/server/v3
 module etcd
 
-go 1.26.0
+go 1.27.0
 
 tool go.etcd.io/etcd/server/v3
 
