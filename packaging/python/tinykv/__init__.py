@@ -26,7 +26,7 @@ from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
 from ._retry import transactional
 from ._types import TLS, Checkpoint, Data, Delete, Event, Mode, Put, Reset, Swap, Values, to_datetime, to_timestamp
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = ["Cluster", "FaultError", "Faults", "Key", "NodeInfo", "Placement", "program"]
 __all__ += ["Client", "RawKeys", "Snapshot", "Transaction", "Watch", "transactional"]
