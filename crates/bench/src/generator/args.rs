@@ -310,8 +310,10 @@ pub(crate) fn parse_count(text: &str) -> Result<usize, String> {
     }
 }
 
+/// Parses a flag whose unit is seconds, such as `--seconds`.
 pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
-    parse::duration(text).and_then(|duration| {
+    let unit = if text.parse::<f64>().is_ok() { "s" } else { "" };
+    parse::duration(&format!("{text}{unit}")).and_then(|duration| {
         if duration <= Duration::from_secs(86_400) {
             Ok(duration)
         } else {

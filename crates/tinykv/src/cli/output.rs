@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn duration_arguments_must_be_positive() {
-        assert_eq!(parse_duration("1.5"), Ok(Duration::from_millis(1500)));
+        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert!(parse_duration("0s").is_err(), "a zero duration should be rejected");
     }
 

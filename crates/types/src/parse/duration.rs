@@ -1,8 +1,9 @@
-//! Parses durations such as `90` (seconds), `500ms`, `1.5h`, `1h30m` and `1d`.
+//! Parses durations such as `90s`, `500ms`, `1.5h`, `1h30m` and `1d`.
 
 use std::time::Duration;
 
-/// Parses a duration given as numbers with units, or as a bare number of seconds.
+/// Parses a duration given as numbers with units. Only zero may omit its unit, because `7` can mean
+/// seven seconds as well as seven days.
 ///
 /// # Errors
 /// Returns a message that shows the expected syntax.
@@ -12,13 +13,16 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         // humantime parses `M` as months, but the user may have meant minutes.
         return Err(format!("\"{text}\" could mean minutes or months: write 30m or 30months"));
     }
-    let is_number = trimmed.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let parsed = if is_number {
-        humantime::parse_duration(&format!("{trimmed}s"))
-    } else {
-        humantime::parse_duration(trimmed)
-    };
-    parsed.map_err(|_| {
+    match trimmed.parse::<f64>() {
+        Ok(0.0) => return Ok(Duration::ZERO),
+        Ok(number) if number.is_finite() && number > 0.0 => {
+            return Err(format!(
+                "{trimmed} needs a unit, as in {trimmed}s, {trimmed}h or {trimmed}d"
+            ));
+        }
+        _ => {}
+    }
+    humantime::parse_duration(trimmed).map_err(|_| {
         format!("\"{text}\" is not a duration: write a number and a unit, such as 90s or 1h30m")
     })
 }
@@ -28,12 +32,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_bare_seconds_and_compound_units() {
+    fn parses_simple_and_compound_units() {
         for (text, millis) in [
             ("0", 0),
+            ("0.0", 0),
             ("0s", 0),
-            ("90", 90_000),
-            ("1.5", 1_500),
+            ("90s", 90_000),
+            ("1.5s", 1_500),
             ("250ms", 250),
             ("2m", 120_000),
             ("1.5h", 5_400_000),
@@ -43,6 +48,13 @@ mod tests {
             ("1d2h3m4s5ms", 93_784_005),
         ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+    }
+
+    #[test]
+    fn number_needs_a_unit() {
+        for text in ["7", " 90 ", "1.5"] {
+            assert!(duration(text).unwrap_err().contains("needs a unit"), "{text}");
         }
     }
 
