@@ -310,6 +310,17 @@ async fn split_allocates_ids_and_survives_restart() {
 }
 
 #[tokio::test]
+async fn split_regions_rejects_too_many_keys() {
+    let server = scheduler(|config| config.replication.max_replicas = 1).await;
+    let mut pd = bootstrap_three_stores(&server).await;
+    let split_keys = (0..4097).map(|n| format!("k{n}").into()).collect();
+    let request = pdpb::SplitRegionsRequest { header: header(&server), split_keys, retry_limit: 1 };
+
+    let result = pd.split_regions(request).await;
+    assert!(format!("{result:?}").contains("at most 4096 are allowed"), "{result:?}");
+}
+
+#[tokio::test]
 async fn split_regions_sends_split_step_to_leader() {
     let server = scheduler(|config| config.replication.max_replicas = 1).await;
     let mut pd = bootstrap_three_stores(&server).await;

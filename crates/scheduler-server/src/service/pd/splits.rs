@@ -168,6 +168,13 @@ impl PdService {
     /// splits have completed. Retries up to `retries` times, or for about 30 seconds if `retries`
     /// is 0. Splits that are still in progress continue after this function returns.
     async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<SplitProgress, Error> {
+        if keys.len() > SPLIT_REGIONS_MAX as usize {
+            return Err(Error::invalid(format!(
+                "cannot split at {} keys: at most {SPLIT_REGIONS_MAX} are allowed per request",
+                keys.len()
+            )));
+        }
+
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
         let mut backoff = retry_backoff();
         let mut attempts_left =
@@ -212,8 +219,7 @@ fn start_splits(
         }
     }
 
-    for (region, mut keys) in keys_by_region {
-        keys.truncate(SPLIT_REGIONS_MAX as usize);
+    for (region, keys) in keys_by_region {
         // Adding the split operator fails if another operator is running on the region. Ignore the
         // failure, because `split_at` calls this function again.
         let _ = scheduler.add_operator(region, Change::Split { keys });
