@@ -163,7 +163,7 @@ groups:
         labels: { severity: critical }
         annotations: { summary: "Schedulers are running, but none is the leader" }
       - alert: TinykvGcStuck
-        expr: max by (job, namespace, cluster, keyspace, problem) (tinykv_gc_problem{problem=~"failing|blocked"}) > 0
+        expr: max by (job, namespace, cluster, keyspace, problem) (tinykv_gc_problem{problem=~"failing|blocked|awaiting_tidb"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations: { summary: "GC is {{ $labels.problem }}{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }}" }

@@ -71,6 +71,11 @@ impl Config {
         }
     }
 
+    /// Returns whether no file, variable, flag or program has set the setting `name`.
+    pub fn is_default(&self, name: &str) -> bool {
+        find(name).is_some_and(|setting| self.origin(setting) == Some(Origin::Default))
+    }
+
     /// Returns the origins of the values that are neither defaults nor derived. A value that a
     /// program has set counts as a flag.
     pub(super) fn explicit_origins(&self) -> BTreeMap<&'static str, Origin> {

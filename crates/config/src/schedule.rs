@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn zero_resets_setting_to_default() {
         let mut schedule = ScheduleConfig::default();
-        change(&mut schedule, json!({ "max-store-down-time": "300", "low-space-ratio": 0.5 }))
+        change(&mut schedule, json!({ "max-store-down-time": "300s", "low-space-ratio": 0.5 }))
             .unwrap();
         change(&mut schedule, json!({ "max-store-down-time": "0s", "low-space-ratio": 0.0 }))
             .unwrap();

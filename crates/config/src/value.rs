@@ -279,7 +279,7 @@ impl SettingValue for Duration {
     fn read(input: &Input) -> Result<Duration, String> {
         match input {
             Input::Text(text) => parse::duration(text).map_err(|why| format!("is invalid: {why}")),
-            // A bare number is in seconds.
+            // Only zero is valid without a unit. The parser explains that for other numbers.
             Input::Integer(n) => {
                 parse::duration(&n.to_string()).map_err(|why| format!("is invalid: {why}"))
             }

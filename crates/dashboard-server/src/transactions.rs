@@ -98,10 +98,8 @@ fn describe_collector(gc: &GcState) -> String {
             "Another collector, such as TiDB, last advanced the safe points {} ago.",
             age(seconds)
         ),
-        None => {
-            "Nothing advances the safe points automatically, because `gc.life-time` is not set."
-                .to_owned()
-        }
+        None => "Nothing advances the safe points automatically, because `gc.life-time` is 0s."
+            .to_owned(),
     }
 }
 

@@ -36,6 +36,8 @@ pub struct GcReport {
     pub keyspaces: Vec<KeyspaceSafePoints>,
     /// Whether TiDB has data under the cluster's safe points.
     pub used_by_tidb: bool,
+    /// For how long that data has had no running TiDB server.
+    pub tidb_absent_seconds: Option<u64>,
     /// The leader's `gc.life-time`, or `None` if automatic GC is off.
     pub life_time_ms: Option<u64>,
     /// The time between automatic rounds.

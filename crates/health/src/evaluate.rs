@@ -139,6 +139,8 @@ impl Health {
             ));
         }
         problems.extend(region_problems(snapshot, &summary, replicas, &mut lost));
+        let absent_tidb = snapshot.gc.as_ref().ok().and_then(|gc| gc.absent_tidb_advice());
+        problems.extend(absent_tidb.map(|advice| Finding::new(advice.finding, advice.remedy)));
 
         let mut notes = Vec::new();
         // An unavailable store already has a problem, and its last report is outdated.

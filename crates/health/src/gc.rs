@@ -56,6 +56,8 @@ pub struct GcState {
     pub transactions: Vec<Barrier>,
     /// Whether TiDB has data under the cluster's safe points. Automatic GC then does nothing.
     pub used_by_tidb: bool,
+    /// For how long that data has had no running TiDB server.
+    pub tidb_absent_seconds: Option<u64>,
     /// The keyspaces that have their own safe points.
     pub keyspaces: Vec<KeyspaceState>,
     /// The number of consecutive rounds that have advanced only the txn safe point.
@@ -141,6 +143,8 @@ pub struct Advice {
 pub enum GcProblem {
     /// Rounds start, but do not finish.
     Failing,
+    /// Automatic GC waits for TiDB, which has not run for longer than the life time.
+    AwaitingTidb,
     /// A barrier or a transaction holds the safe points far back.
     Blocked,
     /// No collector advances the safe points.
@@ -151,8 +155,9 @@ pub enum GcProblem {
 
 impl GcProblem {
     /// All problems, each with its name in metrics.
-    pub const ALL: [(GcProblem, &str); 4] = [
+    pub const ALL: [(GcProblem, &str); 5] = [
         (GcProblem::Failing, "failing"),
+        (GcProblem::AwaitingTidb, "awaiting_tidb"),
         (GcProblem::Blocked, "blocked"),
         (GcProblem::Off, "off"),
         (GcProblem::AwaitingBackup, "awaiting_backup"),
@@ -175,6 +180,7 @@ impl GcState {
             barriers: to_barriers(report.cluster.service_gc_safe_points, now_ms),
             transactions: to_barriers(report.cluster.transactions, now_ms),
             used_by_tidb: report.used_by_tidb,
+            tidb_absent_seconds: report.tidb_absent_seconds,
             keyspaces: keyspaces.map(|keyspace| to_keyspace_state(keyspace, now_ms)).collect(),
             unfinished_rounds: report.cluster.unfinished_rounds,
             now_ms,
@@ -271,6 +277,9 @@ impl GcState {
 
     /// Diagnoses the cluster's own safe points, regardless of the amount of data.
     pub fn cluster_advice(&self) -> Option<Advice> {
+        if let Some(advice) = self.absent_tidb_advice() {
+            return Some(advice);
+        }
         if let Some(error) = self.last_round.as_ref().and_then(|round| round.error.as_ref()) {
             return Some(Advice {
                 problem: GcProblem::Failing,
@@ -306,8 +315,21 @@ impl GcState {
             remedy: if self.used_by_tidb {
                 "keep a TiDB server running, with tidb_gc_enable on"
             } else {
-                "set gc.life-time on the schedulers, for example to 24h"
+                "run `tinykv config set gc.life-time=24h`, or choose a longer time"
             },
+        })
+    }
+
+    /// Returns the advice for a cluster whose automatic GC waits for a TiDB that is long absent.
+    pub fn absent_tidb_advice(&self) -> Option<Advice> {
+        let absence = Duration::from_secs(self.tidb_absent_seconds?);
+        (absence > self.life_time()?).then(|| Advice {
+            problem: GcProblem::AwaitingTidb,
+            finding: format!(
+                "garbage collection waits for TiDB, which has not run for {}",
+                format::age(absence.as_secs())
+            ),
+            remedy: "start a TiDB server, or run `tinykv gc resume` if TiDB is no longer used",
         })
     }
 
@@ -481,6 +503,15 @@ mod tests {
                 assert_eq!(advice.map(|advice| advice.problem), expected, "{changes}");
             }
         }
+    }
+
+    #[test]
+    fn tidb_may_be_absent_for_one_life_time() {
+        let problem = |seconds| {
+            let state = collecting(json!({ "used_by_tidb": true, "tidb_absent_seconds": seconds }));
+            state.advice(false).map(|advice| advice.problem)
+        };
+        assert_eq!([problem(DAY), problem(DAY + 1)], [None, Some(AwaitingTidb)]);
     }
 
     #[test]

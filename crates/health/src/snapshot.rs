@@ -24,7 +24,7 @@ use crate::{
     Backups, Faults, ImpairedStores, RegionSummary, ReportedProblem, Summarizer,
     api::ReplicaCount,
     certificates::Reports,
-    gc::{Advice, GcState},
+    gc::{Advice, GcProblem, GcState},
     machines::Machines,
 };
 
@@ -297,9 +297,10 @@ impl ClusterSnapshot {
         stores.map(|(store, _)| store.id).collect()
     }
 
-    /// Returns the reason why old MVCC versions accumulate, if they do.
+    /// Returns the reason why old MVCC versions accumulate, unless it makes the cluster unhealthy.
     pub fn gc_advice(&self) -> Option<Advice> {
-        self.gc.as_ref().ok()?.advice(self.has_much_txn_data)
+        let advice = self.gc.as_ref().ok()?.advice(self.has_much_txn_data);
+        advice.filter(|advice| advice.problem != GcProblem::AwaitingTidb)
     }
 
     /// Returns a store's label `zone`, or else its first location label, as `key=value`.

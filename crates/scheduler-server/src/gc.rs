@@ -1,5 +1,5 @@
-//! Automatic MVCC garbage collection (GC). If `gc.life-time` is set, the scheduler leader runs a
-//! round periodically, as an ordinary client with the node's certificate.
+//! Automatic MVCC garbage collection (GC). Unless `gc.life-time` is zero, the scheduler leader runs
+//! a round periodically, as an ordinary client with the node's certificate.
 //!
 //! The round itself is in `client/shell/gc.rs`. It keeps no state between steps, so a deposed
 //! leader simply drops its round and the next leader starts a new one.
@@ -121,7 +121,11 @@ impl Collector {
         connector: &Connector,
         life_time: Option<Duration>,
     ) -> Infallible {
-        let Some(life_time) = life_time else { return std::future::pending().await };
+        if let Err(error) = self.settings.store_upgraded_life_time().await {
+            // The life time applies even so, and the next leader stores it.
+            tracing::debug!(%error, "cannot store gc.life-time");
+        }
+        let Some(life_time) = life_time else { std::future::pending().await };
 
         // The barriers of open transactions expire while the scheduler is unavailable. Give the
         // clients time to set them again after an election or a pause.
@@ -194,6 +198,7 @@ async fn run_round(
 ) -> Outcome {
     let other_collector = scheduler.run(|scheduler, now| {
         let Response { value: state, after } = scheduler.gc_state(now)?;
+        scheduler.observe_tidb(now);
         let tidb = scheduler.is_used_by_tidb();
         let value = (tidb.value, state);
         Ok(Response { value, after: after.max(tidb.after) })
@@ -254,6 +259,8 @@ mod tests {
         assert_eq!(interval(seconds(5)), Duration::from_millis(1250));
         assert_eq!(interval(seconds(24 * 3600)), seconds(600));
         let mut config = Config::default();
+        assert_eq!(life_time_of(&config), Some(seconds(24 * 3600)));
+        config.gc.life_time = Duration::ZERO;
         assert_eq!(life_time_of(&config), None);
         config.gc.life_time = Duration::from_nanos(1);
         assert_eq!(life_time_of(&config), Some(LIFE_TIME_MIN));

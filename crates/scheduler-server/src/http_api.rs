@@ -102,6 +102,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/feature-level", get(boxed(levels::show)).post(boxed(levels::raise)))
         .route("/gc/safepoint", get(boxed(gc::safe_points)))
         .route("/gc/safepoint/{id}", delete(boxed(gc::delete_service_safe_point)))
+        .route("/gc/tidb", delete(boxed(gc::forget_tidb)))
         .route("/min-resolved-ts", get(boxed(resolved::by_scope)))
         .route("/min-resolved-ts/{store}", get(boxed(resolved::by_store)))
         .route("/faults", get(boxed(faults::list)))

@@ -16,7 +16,7 @@ use rpc::{
     process::Process,
     timer,
 };
-use scheduler::{ClusterConfig, Error, Response, Result, Scheduler, StoreFilter};
+use scheduler::{ClusterConfig, Error, GC_LIFE_TIME, Response, Result, Scheduler, StoreFilter};
 use scheduler_group::SchedulerHandle;
 use tokio::time::Instant;
 use types::{StoreId, sync::Mutex};
@@ -123,6 +123,17 @@ impl Settings {
         Ok(())
     }
 
+    /// Stores the `gc.life-time` of a cluster that was created without a default for it.
+    pub(crate) async fn store_upgraded_life_time(&self) -> Result<()> {
+        let stored = self.scheduler.run(|scheduler, _| {
+            if scheduler.predates_default_gc() {
+                self.apply(scheduler, &Changes::default())?;
+            }
+            Ok(committed(scheduler, ()))
+        });
+        stored.await
+    }
+
     /// Records a store's poll and its report, and returns the overrides.
     pub(crate) async fn sync(
         &self,
@@ -202,6 +213,11 @@ impl Settings {
         {
             overrides.0.insert(MAX_REPLICAS.to_owned(), max_peer_count.to_string());
         }
+
+        // An upgrade must not erase history. The next write stores this override.
+        if scheduler.predates_default_gc() && self.config.base().is_default(GC_LIFE_TIME) {
+            overrides.0.entry(GC_LIFE_TIME.to_owned()).or_insert_with(|| "0s".to_owned());
+        }
         overrides
     }
 
@@ -215,6 +231,9 @@ impl Settings {
             let _ = scheduler.put_cluster_config(ClusterConfig { max_peer_count })?;
         }
         let _ = scheduler.put_settings(new.to_persisted(old));
+        if old.0.contains_key(GC_LIFE_TIME) || new.0.contains_key(GC_LIFE_TIME) {
+            scheduler.adopt_default_gc();
+        }
 
         let mut schedule = scheduler.schedule_config().clone();
         config.apply_sections(&mut schedule);

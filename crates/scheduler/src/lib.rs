@@ -100,7 +100,9 @@ pub use cluster::{
 };
 pub use error::{Error, Result};
 pub use events::{Event, Events};
-pub use gc::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance, ServiceSafePoint, TimeStep};
+pub use gc::{
+    BarrierScope, GC_LIFE_TIME, GcState, KeyspaceGc, SafePointAdvance, ServiceSafePoint, TimeStep,
+};
 pub use key_mode::{KeyModeRelease, ReleaseStep};
 pub use member::Member;
 pub use metadata::{History, Keyspace, MetadataChange};

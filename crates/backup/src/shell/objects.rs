@@ -275,7 +275,6 @@ impl Storage for ObjectStorage {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::TryStreamExt as _;
     use object_store::memory::InMemory;
     use tokio::time::{Instant, sleep};
 

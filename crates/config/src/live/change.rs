@@ -153,13 +153,11 @@ fn normalize(setting: &Setting, value: &str) -> Result<String, ChangeError> {
     Ok((setting.to_text)(&config))
 }
 
-/// Rejects a size or a duration that is out of range or has lost its unit. The check is stricter
-/// than for a file, because the value reaches all nodes at once.
+/// Rejects a size that has lost its unit, and a size or duration that is out of range. The check is
+/// stricter than for a file, because the value reaches all nodes at once.
 fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
-    let bare_number = value.parse::<f64>().ok().filter(|number| *number > 0.0);
-
     if setting.kind == ValueKind::Size {
-        if bare_number.is_some_and(|bytes| bytes < BARE_SIZE_MIN) {
+        if value.parse::<f64>().is_ok_and(|bytes| 0.0 < bytes && bytes < BARE_SIZE_MIN) {
             return Err(format!("needs a unit, as in {value}KiB or {value}MiB"));
         }
         if value.parse().is_ok_and(|size: ByteSize| size > SIZE_MAX) {
@@ -168,9 +166,6 @@ fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
     }
 
     if setting.kind == ValueKind::Duration {
-        if bare_number.is_some_and(|seconds| !may_omit_unit(setting.name, seconds)) {
-            return Err(format!("needs a unit, as in {value}s, {value}m or {value}h"));
-        }
         let duration = parse::duration(value)?;
         if duration > DURATION_MAX {
             return Err("must be less than 1000 years".to_owned());
@@ -180,14 +175,4 @@ fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// Returns whether a duration may be a bare number of seconds. Existing scripts set these two
-/// settings that way. A down time of less than a minute was probably meant in minutes.
-fn may_omit_unit(name: &str, seconds: f64) -> bool {
-    match name {
-        "schedule.split-merge-interval" => true,
-        "schedule.max-store-down-time" => seconds >= 60.0,
-        _ => false,
-    }
 }

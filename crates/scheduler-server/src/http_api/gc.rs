@@ -1,4 +1,4 @@
-//! HTTP handlers that show the state of GC, and delete a service safe point.
+//! HTTP handlers that show the state of GC, and remove what holds GC back.
 
 use axum::{
     Extension,
@@ -27,4 +27,10 @@ pub(super) async fn delete_service_safe_point(
 ) -> ApiResult {
     call_core(&pd, move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes())).await?;
     success("Delete service GC safepoint successfully.")
+}
+
+/// Resumes automatic GC in a cluster that TiDB no longer uses.
+pub(super) async fn forget_tidb(State(pd): State<PdService>) -> ApiResult {
+    call_core(&pd, |scheduler, now| scheduler.forget_tidb(now)).await?;
+    success("Automatic GC no longer waits for TiDB.")
 }

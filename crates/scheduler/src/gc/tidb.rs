@@ -3,13 +3,13 @@
 //! A server without a keyspace uses the keys as they appear here. A server in a keyspace may prefix
 //! them with `/keyspaces/tidb/ID`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, convert::Infallible};
 
 use etcd_state::Etcd;
-use types::{TimeStamp, barrier::BarrierName};
+use types::{Bytes, TimeStamp, barrier::BarrierName};
 
 use super::Gc;
-use crate::ServiceSafePoint;
+use crate::{ServiceSafePoint, extension::Extension};
 
 const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
 
@@ -17,15 +17,50 @@ const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
 /// decimal number. The key is deleted when the server's lease expires.
 const MIN_START_TS: &[u8] = b"/tidb/server/minstartts/";
 
-/// Keys that show that TiDB uses the cluster. The first has no lease, so it outlives all servers.
-/// The second covers running servers after the scheduler was rebuilt.
-const SIGNS_OF_TIDB: [&[u8]; 2] = [b"/tidb/ddl/global_schema_version", b"/tidb/server/info/"];
+/// Each running server has a key with a lease under this prefix.
+const SERVER_INFO: &[u8] = b"/tidb/server/info/";
+
+/// Each server writes this key when it starts. The key has no lease, so it outlives all servers.
+const SCHEMA_VERSION: &[u8] = b"/tidb/ddl/global_schema_version";
+
+/// The time of the TTL clock at which the scheduler first saw TiDB's data without a running server.
+pub(crate) struct TidbAbsentSince;
+
+impl Extension for TidbAbsentSince {
+    const NAME: &'static str = "tidb-absent-since";
+    type Stored = String;
+    type Value = Option<u64>;
+    type Error = Infallible;
+
+    fn encode(seconds: &Option<u64>) -> String {
+        seconds.map(|seconds| seconds.to_string()).unwrap_or_default()
+    }
+
+    fn decode(text: &String) -> Result<Option<u64>, Infallible> {
+        Ok(text.parse().ok())
+    }
+}
 
 impl Gc {
     /// Returns whether TiDB has data under the cluster's safe points, even if no server is running.
     pub(crate) fn is_used_by_tidb(&self, etcd: &Etcd) -> bool {
-        let mut keys = SIGNS_OF_TIDB.iter().flat_map(|prefix| self.tidb_keys(etcd, prefix));
-        keys.any(|(keyspace, ..)| keyspace.is_none())
+        // A rebuilt scheduler lacks the schema version until a server restarts.
+        self.is_tidb_running(etcd) || self.has_tidb_key(etcd, SCHEMA_VERSION)
+    }
+
+    /// Returns whether a TiDB server that uses the cluster's safe points is running.
+    pub(crate) fn is_tidb_running(&self, etcd: &Etcd) -> bool {
+        self.has_tidb_key(etcd, SERVER_INFO)
+    }
+
+    /// Returns the keys that make automatic GC wait for TiDB while no server is running.
+    pub(crate) fn tidb_schema_keys(&self, etcd: &Etcd) -> Vec<Bytes> {
+        let keys = self.tidb_keys(etcd, SCHEMA_VERSION).filter(|key| key.keyspace.is_none());
+        keys.map(|key| Bytes::copy_from_slice(key.full)).collect()
+    }
+
+    fn has_tidb_key(&self, etcd: &Etcd, prefix: &'static [u8]) -> bool {
+        self.tidb_keys(etcd, prefix).any(|key| key.keyspace.is_none())
     }
 
     /// Returns a barrier for the oldest open transaction of each TiDB server.
@@ -34,7 +69,7 @@ impl Gc {
         etcd: &Etcd,
     ) -> BTreeMap<Option<u32>, Vec<ServiceSafePoint>> {
         let mut barriers = BTreeMap::<_, Vec<_>>::new();
-        for (keyspace, server, value) in self.tidb_keys(etcd, MIN_START_TS) {
+        for TidbKey { keyspace, suffix: server, value, .. } in self.tidb_keys(etcd, MIN_START_TS) {
             let safe_point = match parse_decimal(value) {
                 Some(0) => continue,
                 parsed => TimeStamp(parsed.unwrap_or(0)),
@@ -46,21 +81,32 @@ impl Gc {
         barriers
     }
 
-    /// Returns TiDB's keys that start with `prefix`, in all keyspaces. An item holds the keyspace
-    /// if it has its own safe points, the rest of the key, and the value.
+    /// Returns TiDB's keys that start with `prefix`, in all keyspaces.
     fn tidb_keys<'a>(
         &self,
         etcd: &'a Etcd,
         prefix: &'static [u8],
-    ) -> impl Iterator<Item = (Option<u32>, &'a [u8], &'a [u8])> {
-        let prefixed = etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
-            let (id, key) = split_keyspace(&key[KEYSPACE_PREFIX.len()..])?;
-            Some((self.safe_points.own(Some(id)), key, value))
-        });
-        let keys = etcd.with_prefix(prefix).map(|(key, value)| (None, key, value));
-        keys.chain(prefixed)
-            .filter_map(move |(id, key, value)| Some((id, key.strip_prefix(prefix)?, value)))
+    ) -> impl Iterator<Item = TidbKey<'a>> {
+        let keys = etcd.with_prefix(prefix).chain(etcd.with_prefix(KEYSPACE_PREFIX));
+        keys.filter_map(move |(full, value)| {
+            let (id, key) = match full.strip_prefix(KEYSPACE_PREFIX) {
+                Some(rest) => split_keyspace(rest).map(|(id, key)| (Some(id), key))?,
+                None => (None, full),
+            };
+            let suffix = key.strip_prefix(prefix)?;
+            Some(TidbKey { keyspace: self.safe_points.own(id), full, suffix, value })
+        })
     }
+}
+
+/// A key that a TiDB server has written.
+struct TidbKey<'a> {
+    /// The server's keyspace, if that has its own safe points.
+    keyspace: Option<u32>,
+    full: &'a [u8],
+    /// The part after the prefix that was searched for.
+    suffix: &'a [u8],
+    value: &'a [u8],
 }
 
 fn parse_decimal(text: &[u8]) -> Option<u64> {

@@ -136,6 +136,7 @@ impl Rebuilt {
         let mut scheduler = Scheduler::new(cluster_id, api_mode);
         scheduler.commit(Record::Bootstrapped);
         scheduler.restore_level(now, level);
+        scheduler.commit(crate::gc::keep_all_versions());
         if config != ClusterConfig::default() {
             scheduler.commit(Record::ConfigPut(config));
         }
@@ -297,6 +298,7 @@ mod tests {
         assert!(intact_since > TimeStamp::compose(5_000_000, 3));
         assert!(scheduler.tso(NOW, 1).unwrap().value >= intact_since);
         assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp(77));
+        assert_eq!(scheduler.settings()[crate::GC_LIFE_TIME], "0s", "GC should wait for a choice");
         assert_eq!(scheduler.key_mode().unwrap().value, Some(KeyMode::Txn));
         assert_eq!(scheduler.cluster_config().unwrap().value, config);
         let found = scheduler.get_region(b"k").unwrap().value.unwrap();

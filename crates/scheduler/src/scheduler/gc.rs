@@ -11,8 +11,11 @@ use types::{
 use crate::{
     BarrierScope, Error, GcState, KeyspaceGc, Now, Response, Result, SafePointAdvance, Scheduler,
     ServiceSafePoint,
+    etcd::{Delete, Keys, Op, Txn},
+    extension::Extension,
     gc::{
-        Blockers, OTHER_COLLECTOR_TTL_SECONDS, check_barrier_id, check_service_id, service_expiry,
+        Blockers, DefaultLifeTimeApplies, OTHER_COLLECTOR_TTL_SECONDS, TidbAbsentSince,
+        check_barrier_id, check_service_id, service_expiry,
     },
 };
 
@@ -306,6 +309,58 @@ impl Scheduler {
     /// Only TiDB knows which versions of that data it still needs.
     pub fn is_used_by_tidb(&self) -> Response<bool> {
         Response { value: self.gc.is_used_by_tidb(&self.etcd), after: self.depends_on.etcd }
+    }
+
+    /// Records whether TiDB has data but no running server. The caller does so periodically.
+    pub fn observe_tidb(&mut self, now: Now) {
+        let stored = TidbAbsentSince.get(&self.settings);
+        let since = self.is_tidb_absent().then(|| stored.unwrap_or(self.ttl_clock_seconds(now)));
+        if since != stored {
+            self.commit(TidbAbsentSince.put(&since));
+        }
+    }
+
+    /// Returns for how long TiDB has had data but no running server, if that is the case.
+    pub fn tidb_absence(&mut self, now: Now) -> Option<Duration> {
+        let since = TidbAbsentSince.get(&self.settings).filter(|_| self.is_tidb_absent())?;
+        Some(Duration::from_secs(self.ttl_clock_seconds(now).saturating_sub(since)))
+    }
+
+    fn is_tidb_absent(&self) -> bool {
+        self.gc.is_used_by_tidb(&self.etcd) && !self.gc.is_tidb_running(&self.etcd)
+    }
+
+    /// Lets automatic GC run as if TiDB had never used the cluster, until a TiDB server starts.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if a TiDB server is running.
+    pub fn forget_tidb(&mut self, now: Now) -> Result<Response<()>> {
+        if self.gc.is_tidb_running(&self.etcd) {
+            return Err(Error::invalid(
+                "cannot resume automatic GC: a TiDB server is running, and runs its own GC",
+            ));
+        }
+
+        for key in self.gc.tidb_schema_keys(&self.etcd) {
+            let delete = Op::Delete(Delete { keys: Keys::one(key), prev_kv: false });
+            let txn = Txn { success: vec![delete], ..Txn::default() };
+            let result = self.etcd_txn(now, None, &txn)?.value.result;
+            result
+                .map_err(|error| Error::invalid(format!("cannot resume automatic GC: {error}")))?;
+        }
+        self.observe_tidb(now);
+        Ok(Response { value: (), after: self.position })
+    }
+
+    /// Returns whether the cluster was created when the default was to keep all versions, and has
+    /// not stored a live `gc.life-time` since.
+    pub fn predates_default_gc(&self) -> bool {
+        self.cluster.bootstrapped && !DefaultLifeTimeApplies.get(&self.settings)
+    }
+
+    /// Records that the live settings alone decide whether the default `gc.life-time` applies.
+    pub fn adopt_default_gc(&mut self) {
+        self.commit(DefaultLifeTimeApplies.put(&true));
     }
 
     /// Returns a barrier for the oldest open transaction of each TiDB server. The barriers are

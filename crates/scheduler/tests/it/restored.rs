@@ -94,10 +94,12 @@ fn recovery_times_out_on_unreachable_stores() {
     );
     let outcome = scheduler.take_recovery_outcome().unwrap();
     assert_eq!((outcome.was_behind, outcome.unreported), (false, vec![StoreId(2), StoreId(3)]));
+    assert_eq!(scheduler.settings().get(scheduler::GC_LIFE_TIME), None);
     // A store reports a higher ID after recovery has finished.
     send_seen(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
     assert_eq!(next_id(&mut scheduler), Some(8_000_000));
     assert!(scheduler.take_recovery_outcome().unwrap().was_behind);
+    assert_eq!(scheduler.settings()[scheduler::GC_LIFE_TIME], "0s");
 }
 
 #[test]

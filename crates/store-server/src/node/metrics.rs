@@ -245,7 +245,7 @@ impl Collector for StoreMetrics {
         if let Some(pacer) = self.engine.pacer() {
             encode_disk(e, pacer)?;
         }
-        encode_engine(e, &*self.engine)
+        encode_engine(e, &*self.engine, self.storage.raft().health().write_limit)
     }
 }
 
@@ -301,15 +301,21 @@ fn encode_feeds(e: &mut DescriptorEncoder<'_>, feeds: storage::FeedStatistics) -
     )
 }
 
-fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Result {
+fn encode_engine(
+    e: &mut DescriptorEncoder<'_>,
+    engine: &dyn Engine,
+    leader_limit: Option<u64>,
+) -> fmt::Result {
     let rate = engine.write_rate();
     let help = "Work that compactions owe, relative to the level at which steady writes hold it";
     gauge(e, "tinykv_engine_compaction_debt", help, None, rate.debt_percent as f64 / 100.0)?;
     let help =
         "Bytes per second that compactions can follow for good, or 0 before the first large one";
     gauge(e, "tinykv_engine_write_capacity", help, None, rate.capacity.unwrap_or(0) as f64)?;
-    let help = "Bytes per second that the engine accepts from all leaders, or 0 without a limit";
-    gauge(e, "tinykv_engine_write_limit", help, None, rate.limit.unwrap_or(0) as f64)?;
+    let help = "Bytes per second that compactions, GC and followers let the store write, or 0 without \
+                a limit";
+    let limit = rate.limit.into_iter().chain(leader_limit).min();
+    gauge(e, "tinykv_engine_write_limit", help, None, limit.unwrap_or(0) as f64)?;
 
     let engine = engine.statistics();
     counter(e, "tinykv_engine_batches", "Write batches applied to the engine", engine.batches)?;

@@ -387,7 +387,7 @@ impl Reporter {
     async fn report_resolved(&self) -> Infallible {
         let reporting = &self.reporting;
         if reporting.resolve_interval.is_zero() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
 
         // Reset `last_reported` for each stream, because a new scheduler leader starts without

@@ -22,43 +22,63 @@ const IDLE_STEPS_MAX: usize = 256;
 /// Slower writers would not shorten any other step.
 const GARBAGE_DIVISOR: u64 = 8;
 
-/// A younger safe point counts as this old, so that a short round is never in debt.
-const LIFE_TIME_MIN: Duration = Duration::from_secs(60);
+/// A round covers at least this time, so that a short round is never in debt.
+const COVERED_MIN: Duration = Duration::from_secs(60);
 
 /// Measures by how much GC lags behind the writers.
 ///
-/// A round deletes the garbage that arrived during the round before it, so rounds get longer while
-/// GC is too slow. The debt is 100% once the deletions of one round take a GC life time. The store
-/// then holds about twice the garbage that its settings ask for.
+/// A round deletes the garbage that arrived while the safe point advanced, so rounds get longer
+/// while GC is too slow. The debt is 100% once the deletions of one round take as long as that
+/// advance, and at least a GC life time. The backlog of a released barrier is thus no debt.
 #[derive(Debug, Default)]
 struct Debt {
-    life_time: Duration,
-    /// The time that the current round has spent on deletions.
-    current: Duration,
-    /// The same time of the last round, and the end of that round.
-    last: (Duration, Duration),
+    safe_point: TimeStamp,
+    current: Round,
+    last: Round,
+    last_ended_at: Duration,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Round {
+    /// The time in which the round's garbage arrived.
+    covered: Duration,
+    /// The time that the round has spent on deletions.
+    spent: Duration,
+}
+
+impl Round {
+    fn debt(self) -> f64 {
+        self.spent.div_duration_f64(self.covered.max(COVERED_MIN))
+    }
 }
 
 impl Debt {
-    fn start_round(&mut self, safe_point_age: Duration) {
-        self.life_time = safe_point_age.max(LIFE_TIME_MIN);
+    fn start_round(&mut self, safe_point: TimeStamp, wall_ms: u64) {
+        // A round that resumes at the same safe point covers the same time.
+        if safe_point > self.safe_point {
+            let advance_ms = safe_point.physical_ms() - self.safe_point.physical_ms();
+            let age_ms = wall_ms.saturating_sub(safe_point.physical_ms());
+            self.current.covered = Duration::from_millis(advance_ms.max(age_ms));
+            self.safe_point = safe_point;
+        }
     }
 
     fn on_step(&mut self, duration: Duration, cost: ScanCost) {
         if cost.written_bytes > cost.scanned_bytes / GARBAGE_DIVISOR {
-            self.current += duration;
+            self.current.spent += duration;
         }
     }
 
     fn finish_round(&mut self, now: Duration) {
-        self.last = (std::mem::take(&mut self.current), now);
+        self.last = self.current;
+        self.last_ended_at = now;
+        self.current.spent = Duration::ZERO;
     }
 
     /// The last round's debt fades with time, so that the write limit changes gradually.
     fn percent(&self, now: Duration) -> u64 {
-        let (last, ended_at) = self.last;
-        let backlog = self.current + last.saturating_sub(now.saturating_sub(ended_at));
-        (100.0 * backlog.div_duration_f64(self.life_time.max(LIFE_TIME_MIN))) as u64
+        let spent = self.last.spent.saturating_sub(now.saturating_sub(self.last_ended_at));
+        (100.0 * (self.current.debt() + Round { spent, ..self.last }.debt())) as u64
     }
 }
 
@@ -114,8 +134,7 @@ pub(crate) async fn run(
             continue;
         }
 
-        let safe_point_ms = safe_points.highest(KeySpan::ALL).physical_ms();
-        debt.start_round(Duration::from_millis(clock.wall_ms().saturating_sub(safe_point_ms)));
+        debt.start_round(safe_points.highest(KeySpan::ALL), clock.wall_ms());
         let result = tokio::select! {
             result = finish_pass(&storage, pass, &mut throttle, &mut debt, clock) => result,
             () = listen::until_draining(process.phase()) => return,
@@ -222,13 +241,40 @@ pub(crate) async fn learn_key_mode(
 mod tests {
     use super::*;
 
+    fn minutes(minutes: u64) -> Duration {
+        Duration::from_secs(60 * minutes)
+    }
+
+    /// Returns the debt of a round with a life time of ten minutes, after the given advance.
+    fn round_after(advance_minutes: u64) -> Debt {
+        let now_ms = 1_763_800_000_000;
+        let ago = |minutes: u64| TimeStamp::compose(now_ms - minutes * 60_000, 0);
+        let mut debt = Debt { safe_point: ago(10 + advance_minutes), ..Debt::default() };
+        debt.start_round(ago(10), now_ms);
+        debt
+    }
+
+    #[test]
+    fn backlog_of_a_released_barrier_is_no_debt() {
+        let mut cost = ScanCost::default();
+        cost.written_bytes = 500;
+        let mut debt = round_after(24 * 60);
+
+        debt.on_step(minutes(144), cost);
+        assert_eq!(debt.percent(minutes(144)), 10);
+
+        // The next round covers less time, which must not inflate the debt of this one.
+        debt.finish_round(minutes(144));
+        let next = TimeStamp::compose(debt.safe_point.physical_ms() + 60_000, 0);
+        debt.start_round(next, next.physical_ms());
+        assert_eq!(debt.percent(minutes(144)), 10);
+    }
+
     #[test]
     fn only_slow_deletions_are_debt() {
-        let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         let mut cost = ScanCost::default();
         cost.scanned_bytes = 1000;
-        let mut debt = Debt::default();
-        debt.start_round(minutes(10));
+        let mut debt = round_after(2);
 
         debt.on_step(minutes(30), cost);
         assert_eq!(debt.percent(minutes(30)), 0);

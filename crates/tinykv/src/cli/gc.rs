@@ -19,8 +19,10 @@ use types::{Code, TimeStamp};
 
 use super::{
     CliError, Format, Global,
+    confirm::confirm,
     data::{ScopeArgs, block_on},
     output::{self, count},
+    pd::{self, Method},
 };
 
 pub(super) use state::fetch;
@@ -52,6 +54,15 @@ pub(super) struct GcArgs {
 enum Action {
     /// Show the safe points, the life time, the last automatic round, and what holds GC back.
     Status,
+    /// Resume automatic GC in a cluster that TiDB no longer uses.
+    ///
+    /// Once a TiDB server has started, the scheduler leaves GC to TiDB. After this command,
+    /// gc.life-time applies again, until a TiDB server starts. It fails while one is running.
+    Resume {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// Runs `tinykv gc`.
@@ -59,9 +70,11 @@ pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
     let option =
         args.life_time.map(|_| "--life-time").or(args.keyspace.as_ref().map(|_| "--keyspace"));
     if let Some(option) = option.filter(|_| args.action.is_some()) {
-        return Err(CliError::usage(format!("{option} cannot be used with `tinykv gc status`"))
-            .with_cause("The option applies only to a round.")
-            .with_remedy(format!("omit {option}")));
+        return Err(CliError::usage(format!(
+            "{option} cannot be used with a subcommand of `tinykv gc`"
+        ))
+        .with_cause("The option applies only to a round.")
+        .with_remedy(format!("omit {option}")));
     }
 
     let text = block_on(async {
@@ -71,6 +84,7 @@ pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
             Some(Action::Status) => {
                 Ok(state::show(&fetch_state(global, &client).await?, global.output))
             }
+            Some(Action::Resume { yes }) => resume(global, &client, yes).await,
             None => run_round(global, &client, args.life_time, args.keyspace.as_deref()).await,
         }
     })?;
@@ -90,6 +104,23 @@ async fn fetch_state(global: &Global, client: &Client) -> Result<GcState, CliErr
     let timestamp = client.timestamp().await;
     let now_ms = timestamp.map_or_else(|_| RealClock::new().wall_ms(), TimeStamp::physical_ms);
     fetch(global, now_ms).await
+}
+
+/// Stops waiting for TiDB, and returns the resulting state of GC.
+async fn resume(global: &Global, client: &Client, yes: bool) -> Result<String, CliError> {
+    let state = fetch_state(global, client).await?;
+    let Some(life_time) = state.life_time() else {
+        return Err(CliError::new(Code::InvalidRequest, "cannot resume automatic GC")
+            .with_cause("gc.life-time is 0s, which keeps all versions.")
+            .with_remedy("run `tinykv config set gc.life-time=24h`, or choose a longer time"));
+    };
+
+    if state.used_by_tidb {
+        let life_time = age(life_time.as_secs());
+        confirm(yes, &format!("GC will delete TiDB's versions that are older than {life_time}."))?;
+        pd::request(global, Method::Delete, "gc/tidb").await?;
+    }
+    Ok(state::show(&fetch_state(global, client).await?, global.output))
 }
 
 /// Runs one round, and returns the text to print.
@@ -156,8 +187,8 @@ fn default_life_time(state: &GcState, keyspace: Option<&str>) -> Result<Duration
         ),
         Some(life_time) => return Ok(life_time),
         None => (
-            "The scheduler's gc.life-time is not set, and neither is --life-time.",
-            format!("{PASS}, or set gc.life-time on the schedulers"),
+            "gc.life-time is 0s, and --life-time is not given.",
+            format!("{PASS}, or run `tinykv config set gc.life-time=24h`"),
         ),
     };
     Err(CliError::new(Code::InvalidRequest, "cannot run GC: no life time is given")

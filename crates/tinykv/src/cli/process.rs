@@ -355,7 +355,6 @@ fn announce(
             memory_used: server::resident_bytes(),
             api_mode: config.storage.api,
             key_mode: key_mode.or(config.storage.key_mode),
-            has_gc: !config.gc.life_time.is_zero(),
             elapsed,
         };
         launch.print_message(&banner.to_string());

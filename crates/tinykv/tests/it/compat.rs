@@ -21,7 +21,7 @@ const BEFORE_ENCRYPTION: &[&str] = &["72e65b4", "fd39366", "a31448f"];
 const BEFORE_PLACEMENT: &[&str] = &["72e65b4", "fd39366", "a31448f", "5e74bdc"];
 
 /// The samples that have placement rules, but no backup of them.
-const WITHOUT_RULES_BACKUP: &[&str] = &["b24f10d"];
+const WITHOUT_RULES_BACKUP: &[&str] = &["b24f10d", "bc2055b"];
 
 /// An unpacked copy of one release's archive.
 struct Sample(TempDir);
@@ -127,6 +127,36 @@ fn replicated_clusters_open() {
     for sample in Sample::all_except(&[]) {
         sample.assert_opens(&sample.builder("v2x3", ApiMode::V2), &["v2x3.raw", "v2x3.txn"]);
     }
+}
+
+#[test]
+fn upgraded_cluster_keeps_all_versions_until_the_setting_is_reset() {
+    let sample = Sample::unpack("bc2055b");
+    let life_time_ms = |cluster: &Cluster| {
+        let state = tinykv(cluster, &["gc", "status", "-o", "json"]);
+        serde_json::from_str::<Value>(&state).unwrap()["life_time_ms"].as_u64()
+    };
+    let builder = sample.builder("v2x3", ApiMode::V2);
+
+    let cluster = start(builder.clone());
+    assert_eq!(life_time_ms(&cluster), None);
+    tinykv(&cluster, &["config", "set", "log.level=warn"]);
+    assert_eq!(life_time_ms(&cluster), None);
+    tinykv(&cluster, &["config", "reset", "gc.life-time"]);
+    block_on(cluster.shutdown()).unwrap();
+
+    assert_eq!(life_time_ms(&start(builder)), Some(24 * 3600 * 1000));
+    assert_eq!(life_time_ms(&start(Cluster::builder())), Some(24 * 3600 * 1000));
+}
+
+#[test]
+fn upgraded_cluster_keeps_its_configured_life_time() {
+    let sample = Sample::unpack("bc2055b");
+    let week = std::time::Duration::from_secs(7 * 24 * 3600);
+    let builder = sample.builder("v2x3", ApiMode::V2).configure(|it| it.gc.life_time = week);
+
+    let state = tinykv(&start(builder), &["gc", "status", "-o", "json"]);
+    assert_eq!(serde_json::from_str::<Value>(&state).unwrap()["life_time_ms"], 604_800_000);
 }
 
 #[test]

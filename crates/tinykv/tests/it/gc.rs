@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use client::{Security, shell::http};
 use eventually::{eventually, eventually_blocking};
-use proto::pdpb::{self, pd_client::PdClient};
+use proto::{
+    etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient},
+    pdpb::{self, pd_client::PdClient},
+};
 use serde_json::Value;
 use testkit::{
     command::{Running, output},
@@ -21,7 +24,7 @@ use crate::{
 #[test]
 fn status_advises_gc_until_a_round_has_run() {
     let dir = tempfile::tempdir().unwrap();
-    let dev = "dev --data data --config storage.api=v2 --config \
+    let dev = "dev --data data --config storage.api=v2 --config gc.life-time=0s --config \
          raftstore.pd-store-heartbeat-tick-interval=100ms";
     let args: Vec<&str> = dev.split(' ').chain(EPHEMERAL_PORTS).collect();
     let (_cluster, ready) = Running::start(TINYKV, dir.path(), &args);
@@ -85,6 +88,42 @@ async fn status_reports_the_failing_rounds_of_another_collector() {
     assert!(!run(&["status"]).contains("failing"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn status_reports_an_absent_tidb_until_gc_is_resumed() {
+    const SERVER: &str = "/tidb/server/info/a1";
+    let dir = tempfile::tempdir().unwrap();
+    let builder =
+        tinykv::Cluster::builder().configure(|config| config.gc.life_time = Duration::from_secs(1));
+    let cluster = builder.start().await.unwrap();
+    let endpoint = &cluster.endpoints()[0];
+    let run = |line: &str| {
+        output(TINYKV, dir.path(), &line.split(' ').chain(["-e", endpoint]).collect::<Vec<_>>())
+    };
+    let state = || serde_json::from_str::<Value>(&run("gc status -o json").1).unwrap();
+    let mut etcd = KvClient::new(wire::dial_lazy(endpoint));
+    cluster.patient_client().await;
+    for key in [SERVER, "/tidb/ddl/global_schema_version"] {
+        etcd.put(PutRequest { key: key.into(), ..Default::default() }).await.unwrap();
+    }
+    assert_eq!(run("put --txn a 1").0, 0);
+
+    let (code, _, error) = run("gc resume --yes");
+    assert!(code != 0 && error.contains("a TiDB server is running"), "{error}");
+
+    let stop = DeleteRangeRequest { key: SERVER.into(), ..Default::default() };
+    etcd.delete_range(stop).await.unwrap();
+    let is_reported = |(code, text, _): &(i32, String, String)| {
+        *code == 8 && text.contains("waits for TiDB") && text.contains("tinykv gc resume")
+    };
+    eventually_blocking("status reports the absence", || run("status"), is_reported);
+    let waiting_at = state()["gc_safe_point"].as_u64();
+
+    assert_ne!(run("gc resume").0, 0, "resuming needs a confirmation");
+    assert_eq!(run("gc resume --yes").0, 0);
+    assert!(!run("status").1.contains("TiDB"));
+    eventually_blocking("GC advances", state, |state| state["gc_safe_point"].as_u64() > waiting_at);
+}
+
 /// Waits until the scheduler's metrics have a series that contains `text`, with a positive value.
 async fn wait_for_series(cluster: &tinykv::Cluster, text: &str) {
     let address = &cluster.endpoints()[0];
@@ -98,8 +137,10 @@ async fn wait_for_series(cluster: &tinykv::Cluster, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_show_that_gc_is_off_or_blocked() {
-    let builder =
-        tinykv::Cluster::builder().configure(|config| config.storage.api = tinykv::ApiMode::V2);
+    let builder = tinykv::Cluster::builder().configure(|config| {
+        config.storage.api = tinykv::ApiMode::V2;
+        config.gc.life_time = Duration::ZERO;
+    });
     let cluster = builder.start().await.unwrap();
     let client = cluster.patient_client().await;
     let mut rng = runtime::Rng::new(1);

@@ -82,7 +82,7 @@ fn log_and_gc_settings_take_effect_and_survive_a_restart() {
     wait_for_log("scrub pass finished");
 
     expect(&endpoint, "config reset log.level gc.life-time -o plain", "log.level\twarn\tdefault");
-    expect(&endpoint, "gc status -o json", r#""life_time_ms":null"#);
+    expect(&endpoint, "gc status -o json", r#""life_time_ms":86400000"#);
     expect(&endpoint, "config get -o json", r#""pending_stores":[]"#);
     process.stop();
     assert!(!read_log().contains("draining in-flight requests"));

@@ -20,9 +20,9 @@ use types::{Code, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX}
 
 use super::{PdService, status};
 
-/// The maximum age of the client barrier of a caller that may not set ordinary barriers. Such a
-/// caller can delay GC by this much, but cannot stop it.
-const RESTRICTED_AGE_MAX: Duration = Duration::from_secs(48 * 3600);
+/// The longest time for which a client's open transactions hold GC back, as in TiDB. A transaction
+/// that was forgotten would otherwise fill the disks.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns true if the scheduler keeps the barrier `name` for its own bookkeeping. Such a barrier
 /// is hidden from the barrier lists that clients see, and only an admin may change it.
@@ -61,15 +61,14 @@ impl PdService {
     pub(crate) async fn on_hold_versions(
         &self,
         request: Request<HoldVersionsRequest>,
+        life_time: Duration,
     ) -> Result<HoldVersionsResponse, Status> {
         let caller = request.extensions().get::<Caller>();
         let request = request.get_ref();
         self.check_cluster(request.cluster_id)?;
 
-        let is_restricted =
-            |caller: &Caller| !caller.has_role(Role::Write) || caller.scope().is_some();
-        let age_max =
-            if caller.is_some_and(is_restricted) { RESTRICTED_AGE_MAX } else { Duration::MAX };
+        // The hold begins when the life time ends, so a snapshot of any kept version is protected.
+        let age_max = life_time.saturating_add(HOLD_TIME_MAX);
         let client = (caller.and_then(Caller::name).unwrap_or_default(), request.client_id);
 
         let set = self.scheduler.run(|scheduler, now| {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use client::{Client, Security};
 use eventually::eventually;
+use proto::internal::{HoldVersionsRequest, placement_client::PlacementClient};
 use serde_json::Value;
 use server::{Roles, Server};
 use testkit::patient;
@@ -16,7 +17,7 @@ use super::{
     wait_for_versions,
 };
 use crate::{
-    common::{cluster_with, resign_leader, txn_at},
+    common::{cluster_with, dial, resign_leader, txn_at},
     encrypted::{TestCa, config, today},
 };
 
@@ -124,4 +125,27 @@ async fn every_role_holds_gc_back_with_tls_and_keyspaces() {
         assert_eq!(txn.get("orders/1").await, Ok(Some(name.into())));
     }
     wait_for(&server, |state| last < safe_point(state)).await;
+}
+
+#[tokio::test]
+async fn forgotten_transaction_holds_gc_back_for_at_most_a_day() {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let week = Duration::from_millis(7 * DAY_MS);
+    let server = cluster_with(ApiMode::V1, |config| config.gc.life_time = week).await;
+    let client = connect(&server).await;
+    let now_ms = client.timestamp().await.unwrap().physical_ms();
+    let mut placement = PlacementClient::new(dial(server.ready().scheduler).await);
+
+    for (age_days, held_days) in [(6, 6), (30, 8)] {
+        let request = HoldVersionsRequest {
+            cluster_id: client.cluster_id().0,
+            client_id: 1,
+            oldest_ts: Some(TimeStamp::compose(now_ms - age_days * DAY_MS, 1).0),
+        };
+        placement.hold_versions(request).await.unwrap();
+
+        let state = wait_for(&server, |_| true).await;
+        let held = TimeStamp(barriers(&state)[0]["safe_point"].as_u64().unwrap());
+        assert_eq!((now_ms + DAY_MS / 2 - held.physical_ms()) / DAY_MS, held_days);
+    }
 }

@@ -37,7 +37,8 @@ fn to_text(state: &GcState) -> String {
             age(life_time_ms / 1000),
             output::duration(Duration::from_millis(interval_ms)),
         ),
-        None => "not set; set gc.life-time on the schedulers to collect automatically".into(),
+        None => "0s, which keeps all versions; `tinykv config set gc.life-time=24h` collects them"
+            .into(),
     };
     let safe_point = |safe_point: u64| match safe_point {
         0 => "0 (never advanced)".to_owned(),
@@ -57,6 +58,9 @@ fn to_text(state: &GcState) -> String {
     let held_by = failures.or_else(|| state.blocker().map(Holder::describe));
     if state.life_time_ms.is_some() || state.used_by_tidb || held_by.is_some() {
         rows.push(("held back by", held_by.unwrap_or("nothing".into())));
+    }
+    if let Some(seconds) = state.tidb_absent_seconds {
+        rows.push(("TiDB", format!("not running for {}", age(seconds))));
     }
     if let Some(seconds) = state.other_collector_seconds_ago {
         rows.push(("other collector", format!("active {} ago", age(seconds))));

@@ -19,7 +19,6 @@ pub(super) struct Banner<'a> {
     pub(super) memory_used: Option<u64>,
     pub(super) api_mode: ApiMode,
     pub(super) key_mode: Option<KeyMode>,
-    pub(super) has_gc: bool,
     pub(super) elapsed: Duration,
 }
 
@@ -74,14 +73,6 @@ impl std::fmt::Display for Banner<'_> {
              hello{endpoint}\n{keys}",
             self.elapsed.as_secs_f64()
         )?;
-
-        let has_versions = self.api_mode != ApiMode::V1Ttl && self.key_mode != Some(KeyMode::Raw);
-        if has_versions && !self.has_gc {
-            writeln!(
-                f,
-                "Old versions stay until you run:  tinykv config set gc.life-time=24h{endpoint}"
-            )?;
-        }
         writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")
     }
 }

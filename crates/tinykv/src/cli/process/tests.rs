@@ -107,7 +107,6 @@ fn banner_shows_addresses_and_example_command() {
         Banner {
             api_mode: types::ApiMode::V1,
             key_mode: None,
-            has_gc: memory_used.is_none(),
             version: "0.1.0",
             cluster_id: 7_312_099,
             data,
@@ -130,7 +129,6 @@ fn banner_shows_addresses_and_example_command() {
 
     ready in 0.14 s — try:  tinykv put --txn hello world && tinykv get hello
     The first write chooses transactional keys, or raw keys without --txn.
-    Old versions stay until you run:  tinykv config set gc.life-time=24h
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
     let elsewhere = Addresses {
