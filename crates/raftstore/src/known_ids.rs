@@ -20,7 +20,7 @@ use crate::{
     command::{AdminCommand, ConfChangeContext, Payload},
     error::{Error, Result},
     log_storage::from_log,
-    state,
+    state, tombstones,
 };
 
 /// The maximum bytes of log entries read at a time.
@@ -40,6 +40,7 @@ pub fn highest_id(engine: &dyn Engine, log: &RaftLog) -> Result<u64> {
         highest = highest.max(id).max(highest_in_log(engine, log, RegionId(id))?);
     }
     let snapshot = engine.snapshot()?;
+    highest = highest.max(tombstones::highest_id(&*snapshot)?);
     let states = state::region_states(&*snapshot)?;
     Ok(states.iter().map(|found| highest_of(&found.region)).fold(highest, u64::max))
 }
@@ -51,7 +52,7 @@ pub(crate) fn is_id_collision(known: &Region, start: &[u8]) -> bool {
     !known.peers.is_empty() && known.range.start != start
 }
 
-fn highest_of(region: &Region) -> u64 {
+pub(crate) fn highest_of(region: &Region) -> u64 {
     let peer_ids = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
     peer_ids.fold(region.id.0, u64::max)
 }

@@ -64,6 +64,7 @@ pub mod state;
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod tombstones;
 pub mod traffic;
 
 pub use admin::merge::MergeCommand;

@@ -23,6 +23,7 @@ use crate::{
     request::{Admission, Token},
     state::{self, ApplyState, FIRST_INDEX, PeerState},
     store::{AfterSync, Store, initial_log},
+    tombstones::is_destroyed,
 };
 
 impl Peer {
@@ -107,15 +108,17 @@ impl<M: StateMachine> Applier<M> {
         let snapshot = self.engine.snapshot()?;
         for region in &shared[1..] {
             let Some(local_peer) = store.and_then(|store| region.peer_on(store)) else { continue };
-            if let Some(existing) = state::region_state(&*snapshot, region.id)? {
-                // Skip the child if a different region on this store has the same ID. Also skip the
-                // child if its peer on this store was already destroyed, because a recreated peer
-                // would have lost its votes and acknowledged entries.
-                let is_collision = existing.state == PeerState::Normal
-                    && is_id_collision(&existing.region, &region.range.start);
-                if is_collision || existing.is_tombstone_for(local_peer.id, local_peer.store_id) {
-                    continue;
-                }
+
+            // Skip the child if a different region on this store has the same ID. Also skip the child
+            // if its peer on this store was already destroyed, because a recreated peer would have
+            // lost its votes and acknowledged entries.
+            let is_collision =
+                state::region_state(&*snapshot, region.id)?.is_some_and(|existing| {
+                    existing.state == PeerState::Normal
+                        && is_id_collision(&existing.region, &region.range.start)
+                });
+            if is_collision || is_destroyed(&*snapshot, region.id, *local_peer)? {
+                continue;
             }
 
             self.put_region(region);
@@ -245,9 +248,10 @@ impl<A> Store<A> {
     fn clear_peer_for_child(&mut self, region: &Region, local_peer: Member) -> Result<bool> {
         // A snapshot may have created the child's peer before the parent applied the split, and
         // that peer may since have been removed.
-        let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
+        let snapshot = self.cx.engine.snapshot()?;
+        let tombstone = state::region_state(&*snapshot, region.id)?
             .filter(|existing| existing.is_tombstone_for(local_peer.id, local_peer.store_id));
-        let mut was_removed = tombstone.is_some();
+        let mut was_removed = is_destroyed(&*snapshot, region.id, local_peer)?;
 
         if let Some(existing) = self.cx.peers.get_mut(&region.id) {
             // A message created this peer before the split was applied. Its votes stay in the log.

@@ -180,7 +180,11 @@ impl<M: StateMachine> Applier<M> {
             Purpose::Install { replica, merged } => {
                 self.reload(&replica.region.range)?;
                 let mut applied = match error {
-                    None => self.finish_install(replica),
+                    None => {
+                        let snapshot = self.engine.snapshot()?;
+                        crate::tombstones::revive(&*snapshot, &mut self.batch, replica.region.id)?;
+                        self.finish_install(replica)
+                    }
                     Some(_) => self.discard(&replica, obsolete),
                 };
                 applied.effects.splice(..0, merged.map(|merged| *merged));

@@ -1,8 +1,17 @@
 //! Replicas of the source that outlive the merge. A store keeps such a replica while its target
 //! needs the data, and destroys the replica afterwards.
 
+use engine::Engine as _;
+use raftstore::{
+    StoreConfig,
+    message::{MessageBody, StoreMessage},
+    state,
+    store::Input,
+};
+use types::{KeyRange, Peer, PeerId, RegionEpoch};
+
 use super::{FIRST, Pair, SECOND, SPARE, THIRD, for_each_seed};
-use crate::common::{must_put, ticks};
+use crate::common::{config, must_put, ticks};
 
 /// cockroach#31842: the right replica was collected while the left replica still needed it.
 /// Invariant 4: the scheduler's state does not destroy a pinned source.
@@ -138,4 +147,33 @@ fn uninitialized_peer_of_the_source_expires() {
         pair.expect_merged("old");
         pair.until("the peer expires", |pair| !pair.has_peer(SPARE, pair.source.id));
     });
+}
+
+#[test]
+fn compacted_tombstone_still_keeps_the_source_from_returning() {
+    let mut pair = Pair::with(1, 3, StoreConfig { tombstones_max: 0, ..config() });
+    let source = pair.source.clone();
+    pair.begin();
+    pair.expect_merged("old");
+    ticks(&mut pair, 50);
+    must_put(&mut pair, "b", "syncs the log");
+    pair.until("the tombstone is compacted", |pair| {
+        let snapshot = pair.nodes[&THIRD].engine.snapshot().unwrap();
+        state::region_state(&*snapshot, source.id).unwrap().is_none()
+    });
+
+    // Without an epoch and a range, only the tombstone can stop the message.
+    let from = *source.peer_on(SECOND).unwrap();
+    let mut creates = |to: Peer| {
+        let body = raft::MessageBody::Heartbeat { commit: 0, round: 0 };
+        let message = raft::Message { from: from.id.0, to: to.id.0, term: 9, body };
+        let body = MessageBody::Raft { message, range: KeyRange::all() };
+        let epoch = RegionEpoch::default();
+        let late = StoreMessage { region_id: source.id, from, to, epoch, promise_ticks: 0, body };
+        pair.input(THIRD, Input::Message(Box::new(late)));
+        pair.has_peer(THIRD, source.id)
+    };
+    let destroyed = *source.peer_on(THIRD).unwrap();
+    assert!(!creates(destroyed));
+    assert!(creates(Peer { id: PeerId(9000), ..destroyed }));
 }
