@@ -121,12 +121,13 @@ mod tests {
     use super::*;
     use crate::{
         History, TimeStep,
-        gc::TimeSteps,
+        gc::{DefaultLifeTimeApplies, TidbAbsentSince, TimeSteps},
         member::LeaderPriorities,
         metadata::{
             deletions::DeletedRange,
             restores::{HistoryGap, RestoredRange},
         },
+        recovery::PendingRecovery,
         stores::{
             eviction::{AutomaticEvictions, ManualEvictions},
             labels::{AssignedLabels, ExclusiveStoreIds},
@@ -152,9 +153,14 @@ mod tests {
         check(ManualEvictions, stores.into(), "evict-leader-stores", "1,4");
         check(ManualEvictions, [].into(), "evict-leader-stores", "");
         check(AutomaticEvictions, probations.into(), "evict-slow-stores", "1:30,4:120");
+        check(PendingRecovery, true, "unsafe-recovery", "true");
+        check(PendingRecovery, false, "unsafe-recovery", "false");
         check(ExclusiveStoreIds, stores.into(), "exclusive-stores", "1,4");
         check(AssignedLabels(StoreId(7)), labels, "store-labels-7", "zone=a,rack=2");
         check(TimeSteps, vec![TimeStep { end_ms: 900, skipped_ms: 50 }], "tso-steps", "900:50");
+        check(DefaultLifeTimeApplies, true, "gc-by-default", "true");
+        check(TidbAbsentSince, Some(900), "tidb-absent-since", "900");
+        check(TidbAbsentSince, None, "tidb-absent-since", "");
         check(LeaderPriorities, vec![(4001, -1), (1, 5)], "leader-priorities", "4001:-1,1:5");
     }
 

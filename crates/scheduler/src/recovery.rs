@@ -14,9 +14,11 @@ pub use regions::{
     BlockedRegion, DiscardedReplica, EmptyRegion, ForceLeader, RegionsPlan, plan_regions,
 };
 
+use std::convert::Infallible;
+
 use types::{Inventory, KeyRange, key::RangeSet};
 
-use crate::Store;
+use crate::{Store, extension::Extension};
 
 /// The metadata and data inventory reported by a surviving store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +28,24 @@ pub struct Survivor {
     pub store: Store,
     /// The replicas and high-water marks found on the store.
     pub inventory: Inventory,
+}
+
+/// Whether a confirmed recovery of regions is still running, as `true` or `false`.
+pub(crate) struct PendingRecovery;
+
+impl Extension for PendingRecovery {
+    const NAME: &'static str = "unsafe-recovery";
+    type Stored = String;
+    type Value = bool;
+    type Error = Infallible;
+
+    fn encode(is_pending: &bool) -> String {
+        is_pending.to_string()
+    }
+
+    fn decode(text: &String) -> Result<bool, Infallible> {
+        Ok(text == "true")
+    }
 }
 
 /// Returns the key ranges that `ranges` do not cover.

@@ -1,11 +1,11 @@
 //! Unsafe recovery of regions that have permanently lost quorum. Recovery runs after an
 //! administrator has confirmed the plan.
 //!
-//! The scheduler persists only the set of stores that the administrator declared failed. Recovery
-//! runs in rounds for as long as any region lacks a quorum because of those stores. In each round,
-//! the leader asks the surviving stores which replicas they hold, builds a plan, and executes it.
-//! No round depends on persisted progress, so recovery resumes after a scheduler restart, and an
-//! interrupted step is retried.
+//! The scheduler persists only the request, and the stores that the administrator declared failed.
+//! Recovery runs in rounds for as long as any region lacks a quorum because of lost stores or logs.
+//! In each round, the leader asks the surviving stores which replicas they hold, builds a plan, and
+//! executes it. No round depends on persisted progress, so recovery resumes after a scheduler
+//! restart, and an interrupted step is retried.
 
 use std::{
     collections::VecDeque,
@@ -159,6 +159,7 @@ impl QuorumRecovery {
             let names: Vec<String> = failed_stores.iter().map(ToString::to_string).collect();
             info += &format!(": failed stores {}", names.join(", "));
         }
+        self.set_pending(true).await?;
         self.record_stage(Stage { info, ..Stage::default() });
         self.wake();
         Ok(())
@@ -167,7 +168,10 @@ impl QuorumRecovery {
     /// Returns the recovery progress.
     pub(crate) fn progress(&self) -> Progress {
         let Inner { requested, completed, .. } = &*self.inner;
-        let is_finished = completed.load(Ordering::Acquire) == requested.load(Ordering::Acquire);
+        let is_idle = completed.load(Ordering::Acquire) == requested.load(Ordering::Acquire);
+        // A new leader may not have resumed the recovery yet.
+        let is_pending = self.scheduler.inspect(|member| member.state().is_recovering_regions());
+        let is_finished = is_idle && matches!(is_pending, Ok(false));
         Progress { is_finished, stages: self.inner.stages.lock().iter().cloned().collect() }
     }
 
@@ -195,11 +199,12 @@ impl QuorumRecovery {
     /// stopped.
     async fn run_as_leader(&self) -> bool {
         // Resume a recovery that was interrupted by a leader change or a restart.
-        let has_lost_regions = self.scheduler.run(|scheduler, _| {
-            let value = scheduler.has_lost_regions();
+        let found = self.scheduler.run(|scheduler, _| {
+            let value = (scheduler.is_recovering_regions(), scheduler.has_lost_regions());
             Ok(Response { value, after: LogPosition::default() })
         });
-        if matches!(has_lost_regions.await, Ok(true)) {
+        let (mut is_resumed, has_lost_regions) = found.await.unwrap_or_default();
+        if is_resumed || has_lost_regions {
             self.record_stage(Stage {
                 info: "Unsafe recovery resumed".to_owned(),
                 ..Stage::default()
@@ -210,7 +215,16 @@ impl QuorumRecovery {
         loop {
             self.inner.wakeup.notified().await;
             let requested = self.inner.requested.load(Ordering::Acquire);
-            match self.recover_regions().await {
+            let recovery = async {
+                // The end of the previous recovery may have cleared this request's record.
+                self.set_pending(true).await?;
+                if std::mem::take(&mut is_resumed) {
+                    self.recover_until_stores_return().await?;
+                }
+                self.recover_regions().await?;
+                self.set_pending(false).await
+            };
+            match recovery.await {
                 Ok(()) => {}
                 Err(Error::NotLeader { .. }) => return false,
                 // The scheduler has stopped. The `stop_on_failure` task reports the error.
@@ -222,6 +236,30 @@ impl QuorumRecovery {
                 ..Stage::default()
             });
             self.inner.completed.store(requested, Ordering::Release);
+        }
+    }
+
+    async fn set_pending(&self, is_pending: bool) -> Result<(), Error> {
+        self.scheduler
+            .run(move |scheduler, _| Ok(scheduler.set_recovering_regions(is_pending)))
+            .await
+    }
+
+    /// Keeps recovering while the quorum of any region depends on an unreachable store. That store
+    /// may have restarted together with the scheduler, and its replicas may be reset.
+    async fn recover_until_stores_return(&self) -> Result<(), Error> {
+        loop {
+            let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
+            let absent: Vec<StoreId> = unreachable.iter().map(|(store, _)| *store).collect();
+            if !plan.is_complete() {
+                self.recover_regions().await?;
+            } else if absent.is_empty() || self.assess(&absent).await?.plan.is_complete() {
+                return Ok(());
+            } else {
+                let details = describe_waits(&plan, &unreachable);
+                self.record_round(Stage { details, ..Stage::default() });
+                tokio::time::sleep(DELAY_WHILE_WAITING).await;
+            }
         }
     }
 

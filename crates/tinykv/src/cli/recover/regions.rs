@@ -93,7 +93,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         recovery.start(&failed_stores).await?;
         print_progress(&recovery, earlier_stages).await?;
 
-        // A restarted scheduler resumes only the recovery of regions on lost stores.
+        // After a restart, a scheduler of release 0.5.0 resumes only the regions on lost stores.
         let remaining = recovery.plan(&failed_stores).await?.plan.force_leaders.len();
         if remaining > 0 {
             let message = format!("{} still without a quorum", count(remaining, "region"));
