@@ -40,6 +40,17 @@ pub enum Error {
         /// The log index of the conflict.
         index: u64,
     },
+    /// The leader has counted on entries that this node acknowledged and no longer has. Call
+    /// [`Node::reset`](crate::Node::reset), or stop this replica.
+    #[error(
+        "node {from} conflicts with the committed log: entry {index} was acknowledged and lost"
+    )]
+    EntriesLost {
+        /// The ID of the leader.
+        from: u64,
+        /// An index that this node has acknowledged.
+        index: u64,
+    },
     /// A required storage read failed. Stop the replica if the error is [`StorageError::Failed`].
     /// The other storage errors are retryable.
     #[error(transparent)]
@@ -52,7 +63,9 @@ impl Error {
         match self {
             Error::Config(_) | Error::Malformed(_) => ErrorClass::Invalid,
             Error::Misrouted { .. } | Error::UnknownPeer { .. } => ErrorClass::Reroute,
-            Error::State(_) | Error::Divergence { .. } => ErrorClass::Fatal,
+            Error::State(_) | Error::Divergence { .. } | Error::EntriesLost { .. } => {
+                ErrorClass::Fatal
+            }
             Error::Storage(error) => match error {
                 StorageError::Compacted | StorageError::Unavailable => ErrorClass::BackOff,
                 StorageError::Failed(_) => ErrorClass::Fatal,

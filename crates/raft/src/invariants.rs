@@ -159,7 +159,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         if previous.term == current.term {
             let had_no_vote = previous.vote == 0 || previous.vote == HardState::VOTE_LOST;
-            let is_same_vote = had_no_vote || previous.vote == current.vote;
+            let is_same_vote = had_no_vote || previous.vote == current.vote || self.is_reset();
             assert!(
                 is_same_vote,
                 "vote changed from {} to {} within a term",

@@ -497,9 +497,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn on_heartbeat(&mut self, from: u64, commit: u64, round: u64) -> Result<(), Error> {
         let last = self.log.last_index();
         if commit > last {
-            // This node has acknowledged entries up to `commit` but no longer has them, so its disk
-            // has lost durable entries.
-            return Err(Error::Divergence { from, index: commit });
+            // `commit` never exceeds what this node has acknowledged.
+            return Err(Error::EntriesLost { from, index: commit });
         }
         self.record_peer_commit(commit);
 

@@ -13,7 +13,8 @@
 //! candidate that received one lacks the barrier, so the quorum that has it rejects that candidate.
 //! A read index would give neither guarantee.
 //!
-//! The mark is [`HardState::VOTE_LOST`]. It is replaced in the write that installs the snapshot.
+//! The mark is [`HardState::VOTE_LOST`]. It is replaced in the write that installs the snapshot, so
+//! the repair is complete only when that write is durable.
 
 use bytes::Bytes;
 use types::marks::{mutant, sometimes};
@@ -36,7 +37,29 @@ pub(crate) struct Barrier {
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Returns whether this node has lost state, and has not been repaired yet.
+    /// Resets a running node, once its driver has learned that the storage has lost state.
+    pub fn reset(&mut self) {
+        if self.is_reset() {
+            return;
+        }
+
+        self.become_follower(self.term, 0);
+        self.vote = HardState::VOTE_LOST;
+        self.log.needs_snapshot = true;
+        self.peer_commit = 0;
+        self.messages_after_persist.clear();
+
+        // The node may have forgotten a promise on which a lease depends.
+        self.ticks_since_leader = 0;
+        self.check_invariants();
+    }
+
+    /// Returns whether this node is reset, or would be after a crash. The group cannot count on it.
+    pub fn awaits_repair(&self) -> bool {
+        self.is_reset() || self.has_unpersisted_repair
+    }
+
+    /// Returns whether this node has lost state, and has not accepted a snapshot yet.
     pub fn is_reset(&self) -> bool {
         self.vote == HardState::VOTE_LOST
     }
@@ -99,6 +122,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         // The term has a leader, so a vote for that leader changes no election.
         self.vote = leader;
+        self.has_unpersisted_repair = true;
         self.next_read_id += 1;
         self.send_append_response(leader, self.log.committed(), None)
     }

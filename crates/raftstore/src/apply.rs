@@ -26,7 +26,7 @@ use runtime::blocking;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use types::{
-    Bytes, KeyRange, Modify, PeerId, Region, RegionId, TimeStamp, limits,
+    Bytes, KeyRange, Modify, PeerId, Region, RegionId, StoreId, TimeStamp, limits,
     marks::{mutant, sometimes},
     safe_points::KeyspaceSafePoints,
 };
@@ -39,6 +39,7 @@ use crate::{
     merge_state::MergeState,
     snapshot::StoredSnapshot,
     state::{self, ApplyState, PeerState, RegionState},
+    store::put_witnessed_marks,
 };
 
 pub use changes::{Changes, Written};
@@ -187,6 +188,10 @@ pub enum Task {
     /// Lowers [`state::forgotten_id_max`]. This task produces no result. If a crash loses the
     /// record, the next process allocates another ID.
     BoundForgottenIds(PeerId),
+    /// Compacts the tombstones of these regions. This task produces no result.
+    CompactTombstones(Vec<RegionId>),
+    /// Records the log marks of other stores. This task produces no result.
+    SaveWitnessedMarks(Vec<(StoreId, u64)>),
 }
 
 /// The result of an applier task.
@@ -199,7 +204,7 @@ pub struct Applied<A> {
     /// The apply state after the task.
     pub state: ApplyState,
     /// The results of the applied entries, in log order. No-op entries have no result.
-    pub results: SmallVec<[EntryResult<A>; 1]>,
+    pub results: SmallVec<EntryResult<A>, 1>,
     /// The effects that the store must handle, in order.
     pub effects: Vec<Effect>,
     /// The amount of data written.
@@ -287,7 +292,8 @@ pub enum Effect {
         /// The region's merge state from the snapshot.
         merge: Option<MergeState>,
     },
-    /// The next entry needs corrupt data, so the peer applies nothing until it installs a snapshot.
+    /// The next entry needs corrupt or lost data, so the peer applies nothing until it installs a
+    /// snapshot.
     Halted,
     /// A snapshot could not be installed, and the replica's data and records have been deleted. The
     /// peer keeps its log and its vote, and needs another snapshot.
@@ -435,6 +441,11 @@ impl<M: StateMachine> Applier<M> {
             }
             Task::Sweep { ranges } => self.start_sweep(ranges),
             Task::ShortenPromise { ticks } => state::put_promise_ticks(&mut self.batch, ticks),
+            Task::SaveWitnessedMarks(marks) => put_witnessed_marks(&mut self.batch, &marks),
+            Task::CompactTombstones(regions) => {
+                self.flush()?;
+                crate::tombstones::compact(&*self.engine.snapshot()?, &mut self.batch, regions)?;
+            }
             Task::BoundForgottenIds(id) => {
                 // After a crash, the next bound would be higher, and would reset further peers.
                 state::put_forgotten_id_max(&mut self.batch, id);
@@ -530,6 +541,7 @@ impl<M: StateMachine> Applier<M> {
                             effects.push(Effect::Halted);
                             break;
                         }
+                        Ok(_) if replica.is_halted => break,
                         outcome => outcome?,
                     }
                 }

@@ -109,6 +109,8 @@ pub struct StoreConfig {
     pub hibernate_recheck_ticks: u64,
     /// The maximum number of vote requests to buffer for peers that cannot handle them yet.
     pub early_votes_max: usize,
+    /// The number of tombstones to keep whole. Older ones are compacted to one bit each.
+    pub tombstones_max: usize,
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.
     pub resolve_ticks: u64,
@@ -122,6 +124,9 @@ pub struct StoreConfig {
     /// The maximum bytes of Raft messages queued for the poll thread. Further messages are dropped,
     /// and Raft resends them.
     pub inbox_message_bytes_max: usize,
+    /// Whether the store lets other nodes witness the progress of its log (`store/rollback.rs`). This
+    /// requires real fsyncs, because a power loss would otherwise look like a rollback.
+    pub has_log_mark: bool,
 }
 
 /// The fields of [`StoreConfig`] that control automatic splits. They can change at run time.
@@ -210,11 +215,13 @@ impl StoreConfig {
             store_timeout_ticks: 8,
             hibernate_recheck_ticks: 6000,
             early_votes_max: 256,
+            tombstones_max: 1024,
             resolve_ticks: 10,
             probe_ticks: 0,
             stall_ticks: 100,
             inbox_request_bytes_max: limits::WRITE_BYTES_WAITING_MAX,
             inbox_message_bytes_max: limits::RAFT_BYTES_WAITING_MAX,
+            has_log_mark: true,
         }
     }
 }

@@ -245,6 +245,8 @@ pub enum Output<A> {
     /// Allocate an ID from the scheduler, and deliver [`Input::IdAllocated`]. A store that has lost
     /// its Raft log emits this periodically until it gets one.
     AllocateId,
+    /// Tell the scheduler that the Raft log is durable up to this mark (`store/rollback.rs`).
+    ReportLogMark(u64),
     /// Scan for locks that hold back the resolved timestamps of regions led by this store, then
     /// deliver [`Input::LocksScanned`]. The driver must do the following in order:
     ///

@@ -56,11 +56,11 @@ pub enum MessageBody {
     /// A store-level report that the sender is impaired or has recovered. Earlier releases receive
     /// it as a [`MessageBody::Ping`].
     Status(StoreStatus),
-    /// A store-level request to return this tick count, which measures the round trip. Earlier
+    /// A store-level request to return a tick count, which measures the round trip. Earlier
     /// releases receive it as a [`MessageBody::Ping`].
-    Echo(u64),
+    Echo(Echo),
     /// The response to [`MessageBody::Echo`].
-    EchoResponse(u64),
+    EchoResponse(Echo),
     /// Notifies the receiver that it was removed from the region and must destroy itself.
     PeerRemoved {
         /// A newer state of the region that does not include the receiver.
@@ -103,6 +103,17 @@ pub enum MessageBody {
         /// The regions that did not reach a quorum.
         except: Vec<RegionId>,
     },
+}
+
+/// The contents of an echo or its response. A mark is 0 if it is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Echo {
+    /// The tick count of the store that measures the round trip.
+    pub tick: u64,
+    /// The sender's durable log mark (`store/rollback.rs`).
+    pub log_mark: u64,
+    /// The highest log mark of the receiver that the sender has seen.
+    pub witnessed_mark: u64,
 }
 
 /// What the other stores need to know about a store's health. The default is a healthy store.

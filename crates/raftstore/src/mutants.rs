@@ -41,6 +41,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     ("restart_forgets_corruption", "a store's first heartbeat omits its corrupt replicas"),
     ("restart_forgets_merge", "a merge never ends after a restart"),
+    ("rollback_is_ignored", "a store on a restored volume overrules an intact store"),
     ("sick_store_keeps_leaders", "a slow or cut-off store keeps its leaders"),
     (
         "snapshot_deleted_before_engine_sync",

@@ -112,6 +112,9 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     /// repeats the call every few seconds.
     fn allocate_id(&self) {}
 
+    /// Tells the scheduler the store's durable log mark. Only the latest mark matters.
+    fn report_log_mark(&self, _mark: u64) {}
+
     /// Asks the scheduler to allocate IDs for the new regions that start at `keys`. The
     /// implementation must then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);

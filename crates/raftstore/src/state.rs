@@ -25,10 +25,12 @@ const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 pub(crate) const MERGE_STATE: u8 = 4;
+pub(crate) const COMPACTED_TOMBSTONES: u8 = 5;
 /// Store-wide records. The other kinds from 0x10 to 0x19 belong to `storage`.
 const KEYSPACE_SAFE_POINTS: u8 = 0x14;
 const PROMISE: u8 = 0x1a;
 const FORGOTTEN_ID_MAX: u8 = 0x1b;
+pub(crate) const WITNESSED_MARKS: u8 = 0x1f;
 
 /// The promise of a store without a record of it. A store with the default election timeout thus
 /// needs no write when it starts, which matters on a full disk.
@@ -293,7 +295,7 @@ fn corrupt(meta_key: &[u8], error: DecodeError) -> engine::Error {
     engine::Error::unreadable("store metadata", detail, &error)
 }
 
-fn split_meta_key(meta_key: &[u8]) -> Option<(RegionId, u8)> {
+pub(crate) fn split_meta_key(meta_key: &[u8]) -> Option<(RegionId, u8)> {
     let mut reader = Reader::new(meta_key);
     let parts = (RegionId(reader.u64().ok()?), reader.u8().ok()?);
     reader.finish().is_ok().then_some(parts)

@@ -6,8 +6,8 @@
 //! separate state machine, so that entries can be applied while the store replicates later entries.
 //!
 //! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers
-//! (`open.rs`, `reset.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component
-//! has private state and borrows the shared `Context`.
+//! (`open.rs`, `reset.rs`, `rollback.rs`, `lifecycle.rs`). Every other job belongs to a component.
+//! Each component has private state and borrows the shared `Context`.
 //!
 //! | directory | topic |
 //! |---|---|
@@ -32,6 +32,7 @@ mod region_events;
 mod region_map;
 mod requests;
 mod reset;
+mod rollback;
 mod snapshot;
 mod status;
 mod worklist;
@@ -81,7 +82,9 @@ pub(crate) use log::hold::LogHold;
 pub use open::bootstrap;
 pub use read::checks::check_read;
 pub(crate) use reset::hard_state;
-pub use reset::{record_lost_log, reset_lost_logs};
+pub use reset::{record_lost_log, recover_log, reset_if_rolled_back};
+pub use rollback::log_mark;
+pub(crate) use rollback::put_witnessed_marks;
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
@@ -116,6 +119,8 @@ pub struct Store<A> {
     pub(crate) force_leaders: BTreeMap<RegionId, PendingForceLeader>,
     /// See [`state::forgotten_id_max`](crate::state::forgotten_id_max).
     forgotten_id_max: PeerId,
+    tombstones: crate::tombstones::Tombstones,
+    marks: rollback::LogMarks,
     /// Whether the durable engine has a sole voter that has applied nothing. After the loss of the
     /// log, such a peer would look new, and would elect itself although its region may have grown.
     has_unproven_log: bool,
@@ -369,6 +374,7 @@ impl<A> Store<A> {
             }
         }
 
+        let mark = if must_sync { self.marks.add_to(&self.cx, &mut batch) } else { None };
         let ticket = if batch.is_empty() {
             // Check for a log failure even with nothing to append. A failed log returns no entries,
             // so peers with entries to apply would retry forever.
@@ -377,6 +383,10 @@ impl<A> Store<A> {
         } else {
             self.cx.log.append(batch)?
         };
+
+        if let Some(mark) = mark {
+            self.marks.on_appended(ticket, mark);
+        }
 
         let durable = self.cx.log.durable();
         for (region_id, ready) in persisting {
@@ -398,6 +408,8 @@ impl<A> Store<A> {
         self.promises.tick(&mut self.cx);
         self.tick_health();
         self.tick_forgotten_ids();
+        self.tombstones.tick(&mut self.cx);
+        self.marks.tick(&mut self.cx, self.disk_space);
         self.large_writes.tick(&self.cx);
         self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
@@ -522,6 +534,7 @@ impl<A> Store<A> {
     }
 
     fn on_log_synced(&mut self, ticket: Ticket) {
+        self.marks.on_log_synced(&mut self.cx, ticket);
         for region_id in self.unpersisted.take() {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             if peer.synced(ticket, &mut self.cx.out) && peer.node.has_ready() {
@@ -689,6 +702,7 @@ impl<A> Store<A> {
 
     fn on_engine_synced(&mut self) -> Result<()> {
         let mut batch = LogBatch::new();
+        let mut destroyed = Vec::new();
         for action in self.syncing.take().unwrap_or_default() {
             match action {
                 AfterSync::TruncateLogs => self.truncations.on_engine_synced(&mut self.cx)?,
@@ -697,6 +711,7 @@ impl<A> Store<A> {
                     // the log (see `create_child`).
                     if !self.cx.peers.contains_key(&region_id) {
                         batch.remove(region_id.0);
+                        destroyed.push(region_id);
                     }
                     self.regions.release_destroying(region_id);
                 }
@@ -716,7 +731,7 @@ impl<A> Store<A> {
         }
 
         if !batch.is_empty() {
-            self.cx.log.append(batch)?;
+            self.tombstones.add(destroyed, self.cx.log.append(batch)?);
             self.cx.out.push(Output::MaintainLog);
         }
         Ok(())

@@ -106,6 +106,10 @@ impl Node {
     }
 }
 
+/// An image of a store's disk.
+#[derive(Debug)]
+pub struct Volume(SimFs, Arc<MemoryEngine>);
+
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -391,16 +395,33 @@ impl Cluster {
     /// Deletes a stopped store's Raft log, and runs the recovery of `tinykv recover log`. Returns
     /// the number of reset replicas.
     pub fn lose_log(&mut self, id: StoreId) -> usize {
+        let (fs, _) = &self.stopped[&id];
+        for path in fs.list(&dir().join("raft")).unwrap() {
+            fs.remove(&path).unwrap();
+        }
+        self.recover_log(id)
+    }
+
+    /// Returns a crash-consistent image of a running store's disk.
+    pub fn copy_volume(&mut self, id: StoreId) -> Volume {
+        let node = &self.nodes[&id];
+        Volume(node.fs.crash(&mut self.rng), Arc::new(node.engine.crash(&mut self.rng)))
+    }
+
+    /// Stops a store, and replaces its disk with an image.
+    pub fn restore_volume(&mut self, id: StoreId, Volume(fs, engine): Volume) {
+        self.nodes.remove(&id);
+        self.stopped.insert(id, (fs, engine));
+    }
+
+    /// Runs `tinykv recover log` on a stopped store. Returns the number of reset replicas.
+    pub fn recover_log(&mut self, id: StoreId) -> usize {
         let (fs, engine) = &self.stopped[&id];
         let fs: Arc<dyn Fs> = Arc::new(fs.clone());
         let log_dir = dir().join("raft");
-        for path in fs.list(&log_dir).unwrap() {
-            fs.remove(&path).unwrap();
-        }
-
         let (log, mut writer) = RaftLog::open(fs.clone(), &log_dir, &self.log_options).unwrap();
         let snapshots = Snapshots::open(fs, &dir().join("snapshots"), engine.clone()).unwrap();
-        let count = store::reset_lost_logs(&**engine, &log, &snapshots).unwrap();
+        let count = store::recover_log(&**engine, &log, &snapshots, self.now + 1).unwrap();
         writer.sync().unwrap();
         count
     }
@@ -625,7 +646,10 @@ impl Cluster {
                 self.read_at.push((id, ts));
                 deferred.cleared_reads.push(number);
             }
-            Output::CheckReadTs { .. } | Output::ResolveFinished | Output::AllocateId => {}
+            Output::CheckReadTs { .. }
+            | Output::ResolveFinished
+            | Output::AllocateId
+            | Output::ReportLogMark(_) => {}
             Output::CheckSplit(job) => node.checks.push_back(job),
             Output::FetchEntries(fetch) => node.fetches.push_back(fetch),
             Output::AskSplit { region, keys } => deferred.split_requests.push((region, keys)),

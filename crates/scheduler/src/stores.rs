@@ -73,6 +73,8 @@ pub(crate) struct KnownStore {
     /// The latest incarnation of the store's data directory, or `None` if the store has never
     /// reported an incarnation.
     pub(crate) incarnation: Option<Incarnation>,
+    /// The highest mark of its Raft log that the store reported since the scheduler started.
+    pub(crate) log_mark: u64,
     /// Whether the store's region heartbeat stream has closed since the last store heartbeat (see
     /// [`Scheduler::store_stream_closed`](crate::Scheduler::store_stream_closed)).
     pub(crate) is_stream_closed: bool,
@@ -200,6 +202,12 @@ impl Stores {
     pub(crate) fn set_split_thresholds(&mut self, store: StoreId, thresholds: SplitThresholds) {
         if let Some(known) = self.known.get_mut(&store) {
             known.split_thresholds = Some(thresholds);
+        }
+    }
+
+    pub(crate) fn witness_log_mark(&mut self, store: StoreId, mark: u64) {
+        if let Some(known) = self.known.get_mut(&store) {
+            known.log_mark = known.log_mark.max(mark);
         }
     }
 

@@ -24,7 +24,9 @@ use proto::{
 use raft::{Entry, Message, MessageBody};
 use raftstore::{
     MergeId, MergePoint, StoreMessage,
-    message::{HibernateNotice, MessageBody as StoreBody, Renewal, ResolvedRegion, StoreStatus},
+    message::{
+        Echo, HibernateNotice, MessageBody as StoreBody, Renewal, ResolvedRegion, StoreStatus,
+    },
     store::DiskSpace,
 };
 use rpc::convert::{
@@ -223,13 +225,22 @@ pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
             let renewal = Some(renewal_to_wire(renewal));
             store_message::Body::Ping(wire::Ping { renewal, ..Default::default() })
         }
-        StoreBody::Echo(tick) => {
-            store_message::Body::Ping(wire::Ping { echo: Some(tick), ..Default::default() })
+        StoreBody::Echo(Echo { tick, log_mark, witnessed_mark }) => {
+            store_message::Body::Ping(wire::Ping {
+                echo: Some(tick),
+                log_mark,
+                witnessed_mark,
+                ..Default::default()
+            })
         }
-        StoreBody::EchoResponse(tick) => store_message::Body::Ping(wire::Ping {
-            echo_response: Some(tick),
-            ..Default::default()
-        }),
+        StoreBody::EchoResponse(Echo { tick, log_mark, witnessed_mark }) => {
+            store_message::Body::Ping(wire::Ping {
+                echo_response: Some(tick),
+                log_mark,
+                witnessed_mark,
+                ..Default::default()
+            })
+        }
         StoreBody::Status(status) => {
             let status = Some(status_to_wire(&status));
             store_message::Body::Ping(wire::Ping { status, ..Default::default() })
@@ -365,10 +376,18 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             regions: regions.into_iter().map(hibernated_from_wire).collect(),
         },
         store_message::Body::Wake(_) => StoreBody::Wake,
-        store_message::Body::Ping(wire::Ping { echo: Some(tick), .. }) => StoreBody::Echo(tick),
-        store_message::Body::Ping(wire::Ping { echo_response: Some(tick), .. }) => {
-            StoreBody::EchoResponse(tick)
-        }
+        store_message::Body::Ping(wire::Ping {
+            echo: Some(tick),
+            log_mark,
+            witnessed_mark,
+            ..
+        }) => StoreBody::Echo(Echo { tick, log_mark, witnessed_mark }),
+        store_message::Body::Ping(wire::Ping {
+            echo_response: Some(tick),
+            log_mark,
+            witnessed_mark,
+            ..
+        }) => StoreBody::EchoResponse(Echo { tick, log_mark, witnessed_mark }),
         store_message::Body::Ping(wire::Ping { renewal: Some(renewal), .. }) => {
             StoreBody::Renew(renewal_from_wire(renewal))
         }

@@ -5,7 +5,7 @@
 //! persists the incarnation and then reports it to the scheduler. The scheduler records the latest
 //! incarnation of each store. If a store's data does not contain the recorded incarnation, the data
 //! is an old copy or was rolled back. The store may then have lost votes and acknowledged writes,
-//! so it must not rejoin its Raft groups.
+//! so it must not rejoin its Raft groups before an operator has reset its replicas.
 //!
 //! Two rules keep a valid store from being rejected:
 //!
@@ -75,6 +75,15 @@ impl RegistrationState {
     /// Records that the scheduler confirmed the latest proposal.
     pub fn confirm(&mut self) {
         self.confirmed = self.newest();
+        self.proposed.clear();
+    }
+
+    /// Makes this copy of the data newer than any other, at the Unix time `now_ms`. Its replicas must
+    /// be reset first. Counters grow far slower than the clock, so this also holds for a copy that is
+    /// restored a second time.
+    pub fn supersede(&mut self, now_ms: u64) {
+        let last = self.newest().map_or(0, |newest| newest.counter);
+        self.confirmed = Some(Incarnation { counter: now_ms.max(last + 1), number: 0 });
         self.proposed.clear();
     }
 
@@ -149,6 +158,19 @@ mod tests {
             assert_eq!(copy.verdict(original.newest().unwrap()), Verdict::Outdated);
         }
         assert_eq!(copy.proposed.len(), PROPOSED_MAX);
+    }
+
+    #[test]
+    fn superseding_copy_replaces_the_original() {
+        let mut original = started(500);
+        for now_ms in [1_000_000, 1_060_000] {
+            let mut copy = started(3);
+            copy.supersede(now_ms);
+            copy.propose(now_ms);
+            assert_eq!(copy.verdict(original.newest().unwrap()), Verdict::Ahead);
+            assert_eq!(original.verdict(copy.newest().unwrap()), Verdict::Outdated);
+            original = copy;
+        }
     }
 
     #[test]

@@ -203,11 +203,18 @@ impl<M: StateMachine> Applier<M> {
         effects: &mut Vec<Effect>,
     ) -> Result<Outcome<M::Response>> {
         // This store acknowledged the source's log up to `last` before the source was sealed.
-        let is_complete = |replica: &AppliedRegion| {
+        let is_complete = self.regions.get(&source.id).is_some_and(|replica| {
             replica.region.epoch == source.epoch && replica.applied.index >= last
-        };
-        let Some(absorbed) = self.regions.remove(&source.id).filter(|replica| is_complete(replica))
-        else {
+        });
+        let absorbed = if is_complete { self.regions.remove(&source.id) } else { None };
+        let Some(absorbed) = absorbed else {
+            // A store that has gone back in time since then needs a snapshot of the merged region.
+            if target.peer_id <= state::forgotten_id_max(&*self.engine.snapshot()?)? {
+                target.is_halted = true;
+                effects.push(Effect::Halted);
+                return Ok(Outcome::Merging);
+            }
+
             let reason = "cannot commit a merge: this store lacks the source region's data";
             return Err(Error::Raft {
                 region: target.region.id,

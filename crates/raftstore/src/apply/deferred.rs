@@ -50,7 +50,11 @@ impl Deferred {
             Task::Entries { region_id, .. } => Some(*region_id),
             Task::Register { region, .. } => Some(region.id),
             Task::Install { region, .. } | Task::Destroy { region, .. } => Some(region.id),
-            Task::Sweep { .. } | Task::ShortenPromise { .. } | Task::BoundForgottenIds(_) => None,
+            Task::Sweep { .. }
+            | Task::ShortenPromise { .. }
+            | Task::CompactTombstones(_)
+            | Task::SaveWitnessedMarks(_)
+            | Task::BoundForgottenIds(_) => None,
             Task::ForceLeader { .. } | Task::CreateEmpty { .. } => {
                 self.has_barrier = true;
                 None

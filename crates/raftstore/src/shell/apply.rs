@@ -72,6 +72,8 @@ impl Work {
                 | Task::CreateEmpty { .. }
                 | Task::Sweep { .. }
                 | Task::ShortenPromise { .. }
+                | Task::CompactTombstones(_)
+                | Task::SaveWitnessedMarks(_)
                 | Task::BoundForgottenIds(_),
             )
             | Work::Install { .. } => None,

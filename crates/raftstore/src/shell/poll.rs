@@ -441,6 +441,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
             Output::CheckSplit(job) => self.jobs.submit(Job::CheckSplit(job)),
             Output::AllocateId => self.events.allocate_id(),
+            Output::ReportLogMark(mark) => self.events.report_log_mark(mark),
             Output::AskSplit { region, keys } => self.events.ask_split(region, keys),
             Output::ReportSplit { regions } => self.events.report_split(regions),
             Output::LeadersDrained { transferred, remaining } => {

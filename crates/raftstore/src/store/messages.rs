@@ -13,7 +13,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use raft::{Message, MessageBody as RaftBody};
 use types::{
-    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId,
+    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
     marks::{mutant, sometimes},
 };
 
@@ -67,11 +67,14 @@ impl<A> Store<A> {
             MessageBody::Status(status) => {
                 self.cx.links.record_status(from_store, status, self.cx.ticks);
             }
-            MessageBody::Echo(sent) => {
-                self.cx.send_to_store(from_store, MessageBody::EchoResponse(sent));
+            MessageBody::Echo(echo) => {
+                self.compare_marks(from_store, echo)?;
+                let response = self.marks.echo(&self.cx, from_store, echo.tick);
+                self.cx.send_to_store(from_store, MessageBody::EchoResponse(response));
             }
-            MessageBody::EchoResponse(sent) => {
-                self.cx.links.record_echo(from_store, sent, self.cx.ticks);
+            MessageBody::EchoResponse(echo) => {
+                self.compare_marks(from_store, echo)?;
+                self.cx.links.record_echo(from_store, echo.tick, self.cx.ticks);
             }
             MessageBody::Hibernate { regions } => {
                 for notice in regions {
@@ -145,7 +148,15 @@ impl<A> Store<A> {
         {
             return Ok(());
         }
-        self.step_peer(region_id, raft)
+
+        // A reset store may have forgotten the source's entries that it has acknowledged for a
+        // merge. Its target is therefore repaired after the merge has ended.
+        if matches!(raft.body, RaftBody::Barrier { .. })
+            && self.merger.state(region_id).and_then(MergeState::source).is_some()
+        {
+            return Ok(());
+        }
+        self.step_peer(region_id, message.from.store_id, raft)
     }
 
     /// Ensures that the recipient of a Raft message is the region's peer on this store. Returns
@@ -191,7 +202,7 @@ impl<A> Store<A> {
     }
 
     /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
-    fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
+    fn step_peer(&mut self, region_id: RegionId, from: StoreId, raft: Message) -> Result<()> {
         if !self.has_room_for(region_id, &raft.body) {
             return Ok(());
         }
@@ -217,6 +228,7 @@ impl<A> Store<A> {
 
         match peer.node.step(raft) {
             Ok(()) => {}
+            Err(raft::Error::EntriesLost { .. }) => return self.reset_running_peers(from, 0),
             Err(error) if error.class() == types::ErrorClass::Fatal => {
                 return Err(Error::Raft { region: region_id, error });
             }
@@ -282,6 +294,10 @@ impl<A> Store<A> {
                 self.cx.out.extend(removal_notice(message, &region_state.region));
                 return Ok(false);
             }
+        }
+
+        if crate::tombstones::is_destroyed(&*snapshot, region_id, message.to)? {
+            return Ok(false);
         }
 
         // The sender's range may prove that a merge has absorbed a local region.
@@ -403,7 +419,9 @@ impl<A> Store<A> {
     /// peer proves that it was removed.
     pub(super) fn on_region_fetched(&mut self, region: &Region) {
         self.merger.on_region_fetched(region);
-        self.destroy_superseded(region.id, &region.range, region.epoch.version);
+        if !self.awaits_successor(region) {
+            self.destroy_superseded(region.id, &region.range, region.epoch.version);
+        }
 
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known_conf_ver = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);

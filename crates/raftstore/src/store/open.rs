@@ -25,6 +25,7 @@ use types::{
 use super::{
     Context, Output, Store, initial_log,
     liveness::{hibernate::Hibernator, promises::Promises},
+    rollback::LogMarks,
     snapshot::installs,
 };
 use crate::{
@@ -143,6 +144,7 @@ impl<A> Store<A> {
         let promises = Promises::open(&config, &*engine)?;
         let mut store = Store::new(config, engine, log, promises, rng);
         store.forgotten_id_max = state::forgotten_id_max(&*store.cx.engine.snapshot()?)?;
+        store.marks = LogMarks::load(&store.cx.log, &*store.cx.engine.snapshot()?)?;
         store.promises.update_timing(&mut store.cx);
         store.open_regions(snapshots)?;
         store.delete_unused_snapshots(snapshots);
@@ -180,6 +182,8 @@ impl<A> Store<A> {
             early_votes: Default::default(),
             force_leaders: Default::default(),
             forgotten_id_max: Default::default(),
+            tombstones: Default::default(),
+            marks: Default::default(),
             has_unproven_log: false,
             after_sync: Vec::new(),
             syncing: None,
@@ -290,7 +294,10 @@ impl<A> Store<A> {
 
     /// Removes the log of a tombstoned region, unless the log belongs to a newer peer.
     fn remove_tombstone_log(&mut self, region: &Region, snapshots: &Snapshots) -> Result<()> {
-        let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
+        let Some(bounds) = self.cx.log.bounds(region.id.0) else {
+            self.tombstones.add([region.id], self.cx.log.durable());
+            return Ok(());
+        };
         if bounds.base_index < FIRST_INDEX {
             // The log holds only the votes of a newer, uninitialized peer. Keep it.
             return Ok(());
@@ -309,7 +316,7 @@ impl<A> Store<A> {
 
         let mut batch = LogBatch::new();
         batch.remove(region.id.0);
-        self.cx.log.append(batch)?;
+        self.tombstones.add([region.id], self.cx.log.append(batch)?);
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Lets a store run after it has lost its Raft log, without endangering the other replicas.
+//! Lets a store run after it has lost all or the end of its Raft log, without endangering the other
+//! replicas. The operator declares such a loss, or another node proves it (`rollback.rs`).
 //!
 //! All peers of such a store are *reset*: they stay out of every quorum until a leader has repaired
 //! them (`raft/reset.rs`), or until unsafe recovery chooses them (`admin/force_leader.rs`).
@@ -13,9 +14,9 @@
 use engine::{Engine, WriteBatch};
 use raft::HardState;
 use raft_log::{LogBatch, RaftLog};
-use types::{Peer as Member, PeerId, Region, RegionEpoch, RegionId, marks::sometimes};
+use types::{Peer as Member, PeerId, Region, RegionEpoch, RegionId, StoreId, marks::sometimes};
 
-use super::{Output, Store};
+use super::{Output, Store, rollback};
 use crate::{
     admin::merge::supersedes,
     apply::Task,
@@ -41,39 +42,57 @@ pub fn record_lost_log(engine: &dyn Engine) -> Result<()> {
     Ok(engine.sync()?)
 }
 
-/// Resets all replicas of a stopped store if the log of any replica ends before its applied index.
-/// Returns the number of reset replicas. The caller must fsync the log.
+/// Resets all replicas of a stopped store, whose log is lost or whose disk was restored from a copy.
+/// `now_ms` is the Unix time. Returns the number of replicas. The caller must fsync the log.
 ///
 /// # Errors
 /// Returns an error if the engine or the log fails.
-pub fn reset_lost_logs(engine: &dyn Engine, log: &RaftLog, snapshots: &Snapshots) -> Result<usize> {
+pub fn recover_log(
+    engine: &dyn Engine,
+    log: &RaftLog,
+    snapshots: &Snapshots,
+    now_ms: u64,
+) -> Result<usize> {
+    let replicas = reset_stopped_peers(engine, log, snapshots)?;
+    rollback::skip_marks(log, rollback::mark_bound(now_ms))?;
+    Ok(replicas)
+}
+
+/// Resets all replicas of a store that is about to open, if the scheduler has `witnessed` a higher
+/// log mark than the store has. Returns whether it has done so.
+///
+/// A log that ends before the engine's state is left alone, and the store then fails to open. Its
+/// files may only be misplaced.
+///
+/// # Errors
+/// Returns an error if the engine or the log fails.
+pub fn reset_if_rolled_back(
+    engine: &dyn Engine,
+    log: &RaftLog,
+    snapshots: &Snapshots,
+    witnessed: u64,
+) -> Result<bool> {
+    if !rollback::proves_rollback(witnessed, rollback::log_mark(log)?) {
+        return Ok(false);
+    }
     let snapshot = engine.snapshot()?;
-    let records = state::region_states(&*snapshot)?.into_iter();
-    let live = records.filter(|record| record.state == PeerState::Normal);
-    let regions: Vec<Region> = live.map(|record| record.region).collect();
+    if !truncated_logs(&live_regions(&*snapshot)?, &*snapshot, log)?.is_empty() {
+        return Ok(false);
+    }
 
-    // A new region may lack a log after an ordinary crash, so it proves no loss.
-    let mut truncated = Vec::new();
-    for region in &regions {
-        let applied = state::apply_state(&*snapshot, region.id)?.unwrap_or(ApplyState::FIRST);
-        let last_index = log.bounds(region.id.0).map_or(0, |bounds| bounds.last_index);
-        if applied.index > last_index.max(FIRST_INDEX) {
-            truncated.push((region.id, applied));
-        }
-    }
-    if truncated.is_empty() {
-        return Ok(0);
-    }
+    sometimes!("store: scheduler proves a rollback");
+    reset_stopped_peers(engine, log, snapshots)?;
+    rollback::skip_marks(log, witnessed)?;
+    Ok(true)
+}
+
+/// Resets all replicas of a stopped store, and returns their number.
+fn reset_stopped_peers(engine: &dyn Engine, log: &RaftLog, snapshots: &Snapshots) -> Result<usize> {
+    let snapshot = engine.snapshot()?;
+    let regions = live_regions(&*snapshot)?;
+    let mut truncated = truncated_logs(&regions, &*snapshot, log)?;
     record_lost_log(engine)?;
-
-    // The regions share one log, so the others may have lost their newest entries too. They keep
-    // the rest, which unsafe recovery can use.
-    for id in log.regions() {
-        let known = hard_state(log, RegionId(id))?.unwrap_or_default();
-        let mut batch = LogBatch::new();
-        batch.put_state(id, HardState { vote: HardState::VOTE_LOST, ..known }.encode());
-        log.append(batch)?;
-    }
+    forget_votes(log)?;
 
     // The truncated logs keep the store from starting, so an interrupted run must leave one.
     let mut starts = interrupted_installs(&regions, &*snapshot, log, snapshots)?;
@@ -87,6 +106,42 @@ pub fn reset_lost_logs(engine: &dyn Engine, log: &RaftLog, snapshots: &Snapshots
         log.append(batch)?;
     }
     Ok(regions.len())
+}
+
+fn live_regions(engine: &dyn engine::Snapshot) -> Result<Vec<Region>> {
+    let records = state::region_states(engine)?.into_iter();
+    let live = records.filter(|record| record.state == PeerState::Normal);
+    Ok(live.map(|record| record.region).collect())
+}
+
+/// Returns the regions whose log ends before their applied index. A new region may lack a log after
+/// an ordinary crash, so it is not among them.
+fn truncated_logs(
+    regions: &[Region],
+    engine: &dyn engine::Snapshot,
+    log: &RaftLog,
+) -> Result<Vec<(RegionId, ApplyState)>> {
+    let mut truncated = Vec::new();
+    for region in regions {
+        let applied = state::apply_state(engine, region.id)?.unwrap_or(ApplyState::FIRST);
+        let last_index = log.bounds(region.id.0).map_or(0, |bounds| bounds.last_index);
+        if applied.index > last_index.max(FIRST_INDEX) {
+            truncated.push((region.id, applied));
+        }
+    }
+    Ok(truncated)
+}
+
+/// Marks every hard state as reset. The regions share one log, so each may have lost its newest
+/// entries. They keep the rest, which unsafe recovery can use.
+fn forget_votes(log: &RaftLog) -> Result<()> {
+    for id in log.regions().into_iter().filter(|id| *id != rollback::STORE.0) {
+        let known = hard_state(log, RegionId(id))?.unwrap_or_default();
+        let mut batch = LogBatch::new();
+        batch.put_state(id, HardState { vote: HardState::VOTE_LOST, ..known }.encode());
+        log.append(batch)?;
+    }
+    Ok(())
 }
 
 /// Returns the positions of the snapshots that `regions` may have been installing. Only the lost log
@@ -133,6 +188,46 @@ pub(crate) fn hard_state(log: &RaftLog, region: RegionId) -> Result<Option<HardS
 }
 
 impl<A> Store<A> {
+    /// Resets all peers, because the store `witness` has proved that this store has lost durable
+    /// writes. `witnessed` is the log mark that it knows, if that is the proof.
+    pub(super) fn reset_running_peers(&mut self, witness: StoreId, witnessed: u64) -> Result<()> {
+        sometimes!("store: running store resets its peers");
+        tracing::error!(
+            store = self.cx.config.store_id.0,
+            witness = witness.0,
+            "this store has lost writes that it had acknowledged, so its replicas are reset and do \
+             not vote until they are rebuilt; if it has voted since its start, writes may be lost"
+        );
+
+        // This is rare enough to make the Raft thread wait for the disk.
+        runtime::blocking::allow(|| record_lost_log(&*self.cx.engine))?;
+        self.forgotten_id_max = UNBOUNDED;
+        forget_votes(&self.cx.log)?;
+        self.marks.on_reset(&self.cx.log, witnessed)?;
+        self.cx.out.push(Output::SyncLog);
+
+        let regions: Vec<RegionId> = self.peers().map(|(region_id, _)| region_id).collect();
+        for region_id in regions {
+            self.hibernator.wake(&mut self.cx, region_id);
+            let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+            peer.node.reset();
+
+            // Publish the loss of the lease first, because the aborted writes may still commit.
+            peer.update_locks(|| self.merger.holds_locks_closed(region_id));
+            peer.publish(self.cx.ticks, crate::Lease::None, &mut self.cx.out);
+            peer.abort_requests(&mut self.cx.out);
+        }
+        Ok(())
+    }
+
+    /// Returns whether a reset replica must wait for the leader of `successor`, which covers its
+    /// keys. If that region's replicas have all gone back in time, it holds the last copy.
+    pub(super) fn awaits_successor(&self, successor: &Region) -> bool {
+        let is_reset = |id| self.cx.peers.get(&id).is_some_and(|peer| peer.node.is_reset());
+        successor.peer_on(self.cx.config.store_id).is_some()
+            && self.regions.overlapping(&successor.range).any(is_reset)
+    }
+
     /// Marks a peer as reset if it may have had a hard state in the lost log. Call this before the
     /// peer's log is created.
     pub(crate) fn reset_if_forgotten(&mut self, region_id: RegionId, id: PeerId) -> Result<()> {
@@ -186,9 +281,9 @@ impl<A> Store<A> {
         }
     }
 
-    /// Restarts a reset peer if the scheduler confirms that its `region` has no other replica. The
-    /// operator has accepted the loss of the log, and no better copy exists. The engine alone cannot
-    /// show that, because it may lack the conf changes that added the other replicas.
+    /// Restarts a reset peer if the scheduler confirms that its `region` has no other replica. No
+    /// better copy exists then. The engine alone cannot show that, because it may lack the conf
+    /// changes that added the other replicas.
     pub(super) fn recover_sole_replica(&mut self, region: &Region) -> Result<()> {
         let Some(peer) = self.cx.peers.get(&region.id) else { return Ok(()) };
         let is_sole = matches!(region.peers[..], [Member { id, .. }] if id == peer.id);

@@ -84,9 +84,9 @@ impl<A> Store<A> {
             && self.cx.peers.get(&region).is_some_and(|peer| !peer.node.has_promised_not_to_vote())
     }
 
-    /// Returns whether any peer has lost its log, and has not been repaired yet.
+    /// Returns whether any peer has lost its log, and its repair is not durable yet.
     pub fn has_reset_peers(&self) -> bool {
-        self.cx.peers.values().any(|peer| peer.node.is_reset())
+        self.cx.peers.values().any(|peer| peer.node.awaits_repair())
     }
 
     /// Returns the apply state of a region's peer.

@@ -1,6 +1,9 @@
 //! Tests of stores that run after they have lost their Raft log.
 
+mod rollback;
+
 use engine::Engine;
+use raft::HardState;
 use raftstore::{
     store::{Input, RequestKind},
     testing::Cluster,
@@ -100,6 +103,27 @@ fn leader_that_remembers_lost_entries_rebuilds_the_replica() {
         await_repair(&mut cluster);
         assert_eq!(cluster.nodes[&RESET].store.raft_status(RegionId(1)).unwrap().term, term);
     });
+}
+
+#[test]
+fn replica_is_repaired_only_once_its_snapshot_is_durable() {
+    let mut cluster = flushed_cluster(1);
+    cluster.slow_receivers.insert(RESET);
+    lose_log(&mut cluster);
+    cluster.run_until(200, "a snapshot is sent", |cluster| !cluster.late_snapshots.is_empty());
+
+    cluster.log_sync_paused.insert(RESET);
+    cluster.end_slow_snapshots();
+    cluster.run_until(200, "the snapshot is accepted", |cluster| {
+        cluster.nodes[&RESET].store.raft_status(RegionId(1)).unwrap().vote != HardState::VOTE_LOST
+    });
+    ticks(&mut cluster, 5);
+    let store = &cluster.nodes[&RESET].store;
+    assert!(store.has_reset_peers());
+    assert!(store.health().problems.iter().any(|it| it.kind == ProblemKind::ResetReplicas));
+
+    cluster.log_sync_paused.clear();
+    await_repair(&mut cluster);
 }
 
 #[test]

@@ -7,6 +7,8 @@ use types::{FeatureLevel, RegionId, RegistrationState, StoreId, TimeStamp, healt
 use crate::{
     ClusterConfig, Error, Fault, JoinOutcome, JoinRequest, Now, Rebalancing, Record, Response,
     Result, Scheduler, SplitThresholds, Store, StoreFilter, StoreInfo, StoreState, StoreStats,
+    extension::Extension,
+    recovery::PendingRecovery,
     stores::{AddressClaim, Health, KnownStore, labels::with_assigned_labels},
 };
 
@@ -136,6 +138,17 @@ impl Scheduler {
     /// [`ScheduleConfig::split_thresholds`](crate::ScheduleConfig::split_thresholds) applies.
     pub fn set_split_thresholds(&mut self, store: StoreId, thresholds: SplitThresholds) {
         self.stores.set_split_thresholds(store, thresholds);
+    }
+
+    /// Records that a store's Raft log is durable up to `mark`.
+    pub fn witness_log_mark(&mut self, store: StoreId, mark: u64) {
+        self.stores.witness_log_mark(store, mark);
+    }
+
+    /// Returns the highest log mark that a store has reported to this scheduler, or 0. A store that
+    /// starts with a lower mark has gone back in time.
+    pub fn witnessed_log_mark(&self, store: StoreId) -> u64 {
+        self.stores.all().get(&store).map_or(0, |known| known.log_mark)
     }
 
     /// Handles a store heartbeat, updating the store's liveness, statistics and eviction.
@@ -275,6 +288,19 @@ impl Scheduler {
     /// been recovered yet.
     pub fn has_lost_regions(&self) -> bool {
         self.stores.has_lost_regions(&self.cluster)
+    }
+
+    /// Returns whether an unsafe recovery has been confirmed, and has not finished.
+    pub fn is_recovering_regions(&self) -> bool {
+        PendingRecovery.get(&self.settings)
+    }
+
+    /// Records the start or the end of an unsafe recovery, so that the next leader resumes it.
+    pub fn set_recovering_regions(&mut self, is_pending: bool) -> Response<()> {
+        if self.is_recovering_regions() != is_pending {
+            self.commit(PendingRecovery.put(&is_pending));
+        }
+        Response { value: (), after: self.position() }
     }
 
     /// Records that a store's region heartbeat stream has closed and no newer stream has replaced

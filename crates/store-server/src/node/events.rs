@@ -53,6 +53,8 @@ pub(super) struct StoreEvents {
     receivers: OnceLock<Receivers>,
     /// The outcome of the leader transfers during graceful shutdown.
     transfer_outcome: watch::Sender<Option<Outcome>>,
+    /// The durable log mark, which the registrar reports.
+    log_mark: watch::Sender<u64>,
     leadership: Leadership,
     region_log: RegionLog,
 }
@@ -116,6 +118,10 @@ impl Events for StoreEvents {
         }));
     }
 
+    fn report_log_mark(&self, mark: u64) {
+        self.log_mark.send_replace(mark);
+    }
+
     fn ask_split(&self, region: Region, keys: Vec<Bytes>) {
         if let Some(receivers) = self.receivers.get() {
             receivers.operators.split(region, keys);
@@ -165,6 +171,7 @@ impl StoreEvents {
             lookups: Arc::new(Semaphore::new(limits::REGION_LOOKUPS_MAX)),
             receivers: OnceLock::new(),
             transfer_outcome: watch::Sender::new(None),
+            log_mark: watch::Sender::new(0),
             leadership: Leadership::new(context.meta.id, context.process.clock.clone()),
             region_log: RegionLog::new(context.meta.id, context.process.clock.clone()),
         }
@@ -193,8 +200,14 @@ impl StoreEvents {
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
         let live = context.live.clone();
         let activity = context.admission.activity().clone();
-        let renewals =
-            registrar.keep_renewing(interval, live, reregister, activity.clone(), process.clone());
+        let renewals = registrar.keep_renewing(
+            interval,
+            live,
+            reregister,
+            self.log_mark.subscribe(),
+            activity.clone(),
+            process.clone(),
+        );
         tasks.spawn(boxed(renewals));
 
         let transfer = LeaderTransfer {

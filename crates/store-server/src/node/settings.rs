@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use config::{Config, Machine, StartError, bytes};
+use config::{Config, Machine, StartError, SyncMode, bytes};
 use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
 use rpc::process::Process;
 use storage::{LockDurability, LockPolicy, Storage};
@@ -80,6 +80,10 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
     settings.inbox_message_bytes_max = bytes(config.memory.messages());
 
+    // An embedded store has no witness that outlives it.
+    settings.has_log_mark =
+        config.storage.sync == SyncMode::Always && !config.server.addr.is_empty();
+
     settings.set_splits(split_config(config));
     settings
 }
@@ -106,6 +110,7 @@ pub(super) fn sync(
         scheduler.clone(),
         live.clone(),
         Arc::clone(fence),
+        context.cluster_clock.clone(),
         reconfigure,
     ))
 }

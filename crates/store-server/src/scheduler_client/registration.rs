@@ -6,6 +6,9 @@
 //! renewal shows that another process has taken over its store ID. If the scheduler has lost the
 //! store's record, the store registers again.
 //!
+//! A renewal also follows each new log mark, so that the scheduler can prove a later rollback of the
+//! store's disk (`raftstore/store/rollback.rs`).
+//!
 //! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
 //! `PutStore`.
 
@@ -27,7 +30,7 @@ use runtime::Rng;
 use scheduler::SplitThresholds;
 use storage::identity;
 use store_control::Registration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use types::{ApiMode, ClusterId, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, StoreId};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, TIMEOUT, store_to_proto};
@@ -55,6 +58,8 @@ pub(crate) struct Registrar {
     log: RaftLog,
     /// The number of log writes before the current incarnation began.
     log_writes: Option<u64>,
+    /// The highest log mark of this store that the scheduler knew at the last registration.
+    witnessed_log_mark: u64,
 }
 
 impl Registrar {
@@ -77,6 +82,7 @@ impl Registrar {
             engine: Arc::clone(engine),
             log: log.clone(),
             log_writes: None,
+            witnessed_log_mark: 0,
             store: store.clone(),
             api: cluster.api,
             start_nonce,
@@ -115,9 +121,34 @@ impl Registrar {
                     attempt += 1;
                     tokio::time::sleep(RESOLVE_PAUSE).await;
                 }
-                joined => return joined.map(|()| registrar),
+                joined => break joined?,
             }
         }
+
+        registrar.reset_if_rolled_back(data).await?;
+        Ok(registrar)
+    }
+
+    /// Resets the store's replicas if the scheduler has proved that its disk has gone back in time.
+    async fn reset_if_rolled_back(&self, data: &StoreData) -> Result<(), StartError> {
+        let engine = Arc::clone(&data.engine);
+        let log = data.log.clone();
+        let snapshots = data.snapshots.clone();
+        let witnessed = self.witnessed_log_mark;
+        let is_reset = blocking(move || {
+            raftstore::store::reset_if_rolled_back(&*engine, &log, &snapshots, witnessed)
+                .map_err(start_error::from_raftstore)
+        });
+
+        if is_reset.await? {
+            tracing::error!(
+                store = self.store.id.0,
+                "this store has lost writes that it had acknowledged, so its replicas are reset \
+                 and do not vote until they are rebuilt; a region without another replica \
+                 continues without those writes"
+            );
+        }
+        Ok(())
     }
 
     /// Returns a handle to the cluster's feature level. Each renewal updates the level.
@@ -137,25 +168,32 @@ impl Registrar {
         self.state.incarnation().map_or(0, |newest| newest.counter)
     }
 
-    /// Renews the registration every `interval` until the process drains, and registers again when
-    /// `reregister` is notified. Stops the process if another process has replaced this store.
+    /// Renews the registration every `interval` and for each `log_mark`, until the process drains.
+    /// Registers again when `reregister` is notified. Stops the process if another process has
+    /// replaced this store.
     pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
         config: LiveConfig,
         reregister: Arc<Notify>,
+        mut log_mark: watch::Receiver<u64>,
         activity: store_control::Activity,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);
         loop {
-            let result = tokio::select! {
-                _ = ticks.tick() => {
-                    let thresholds = config.current().split_thresholds();
-                    self.renew(thresholds, process.clock.monotonic(), activity.is_idle()).await
-                }
-                () = reregister.notified() => self.join(Vec::new()).await,
+            let must_join = tokio::select! {
+                _ = ticks.tick() => false,
+                Ok(()) = log_mark.changed() => false,
+                () = reregister.notified() => true,
                 () = listen::until_draining(process.phase()) => return,
+            };
+            let result = if must_join {
+                self.join(Vec::new()).await
+            } else {
+                let thresholds = config.current().split_thresholds();
+                let mark = *log_mark.borrow_and_update();
+                self.renew(thresholds, mark, process.clock.monotonic(), activity.is_idle()).await
             };
 
             match result {
@@ -200,6 +238,7 @@ impl Registrar {
                 Ok(response) => {
                     let level = FeatureLevel::from_wire(response.feature_level);
                     self.initial_level = FeatureLevel::from_wire(response.initial_level);
+                    self.witnessed_log_mark = response.witnessed_log_mark;
                     if self.state.on_registered(level) {
                         self.on_level_raised(level).await?;
                     }
@@ -237,6 +276,7 @@ impl Registrar {
     async fn renew(
         &mut self,
         thresholds: SplitThresholds,
+        log_mark: u64,
         now: Duration,
         is_idle: bool,
     ) -> Result<(), StartError> {
@@ -266,6 +306,7 @@ impl Registrar {
                 queries_per_second,
                 bytes_per_second,
             }),
+            log_mark,
         };
 
         let response = self.scheduler.renew(request).await?;

@@ -26,8 +26,8 @@ enum RecoverCommand {
     /// Recover regions that have permanently lost quorum, using their surviving replicas. May lose
     /// data.
     Regions(regions::RegionsArgs),
-    /// Let a stopped store start without its lost Raft log. Its replicas do not vote until they are
-    /// repaired.
+    /// Reset the replicas of a stopped node whose Raft log is lost, or whose volume was restored from
+    /// a snapshot. They do not vote until they are repaired.
     Log(log::LogArgs),
 }
 

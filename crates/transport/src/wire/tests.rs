@@ -169,6 +169,14 @@ fn renewal() -> impl Strategy<Value = Renewal> {
     )
 }
 
+fn echo() -> impl Strategy<Value = Echo> {
+    any::<[u64; 3]>().prop_map(|[tick, log_mark, witnessed_mark]| Echo {
+        tick,
+        log_mark,
+        witnessed_mark,
+    })
+}
+
 fn any_message() -> impl Strategy<Value = StoreMessage> {
     let raft = (any::<u64>(), any::<u64>(), any::<u64>(), raft_body())
         .prop_map(|(from, to, term, body)| Message { from, to, term, body })
@@ -178,8 +186,8 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         1 => Just(StoreBody::Wake),
         1 => Just(StoreBody::Ping),
         1 => renewal().prop_map(StoreBody::Renew),
-        1 => any::<u64>().prop_map(StoreBody::Echo),
-        1 => any::<u64>().prop_map(StoreBody::EchoResponse),
+        1 => echo().prop_map(StoreBody::Echo),
+        1 => echo().prop_map(StoreBody::EchoResponse),
         1 => status().prop_map(StoreBody::Status),
         1 => vec(hibernated(), 0..5).prop_map(|regions| StoreBody::Hibernate { regions }),
         1 => region().prop_map(|region| StoreBody::PeerRemoved { region }),

@@ -60,7 +60,7 @@ impl Watchdog {
         for id in cx.awake.take() {
             cx.awake.push(id);
             let Some(peer) = cx.peers.get(&id) else { continue };
-            if peer.node.is_reset() {
+            if peer.node.awaits_repair() {
                 found.entry(ProblemKind::ResetReplicas).or_default().push(id);
                 continue;
             }

@@ -57,10 +57,11 @@ impl<A> Store<A> {
 
     /// Measures the round trips, if that is due. Raft's own messages cannot do so, because
     /// followers do not talk to each other and hibernated regions send nothing. An echo waits for
-    /// no fsync, and wakes no region.
+    /// no fsync, and wakes no region. The first tick sends one, so that a store learns of a rollback
+    /// before its first election.
     pub(crate) fn send_echoes(&mut self) {
         let cx = &mut self.cx;
-        if !cx.ticks.is_multiple_of(ECHO_TICKS) {
+        if cx.ticks % ECHO_TICKS != 1 {
             return;
         }
         cx.links.expire_echoes(cx.ticks, ECHO_EXPIRY_TICKS);
@@ -70,7 +71,8 @@ impl<A> Store<A> {
             stores.extend(other_stores(peer, cx.config.store_id));
         }
         for store in stores {
-            cx.send_to_store(store, MessageBody::Echo(cx.ticks));
+            let echo = self.marks.echo(cx, store, cx.ticks);
+            cx.send_to_store(store, MessageBody::Echo(echo));
         }
     }
 

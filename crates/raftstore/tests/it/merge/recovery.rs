@@ -1,10 +1,65 @@
-//! Unsafe recovery of the third store, after the other stores were lost during a merge.
+//! Recovery of the third store, after it was rolled back or the others were lost during a merge.
 
 use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
 use types::{KeyRange, Peer, PeerRole, Region, RegionEpoch, RegionError, RegionId};
 
 use super::{FIRST, Pair, SECOND, THIRD, for_each_seed, long_pause};
-use crate::common::{converge, set_role, ticks};
+use crate::common::{converge, must_put, set_role, ticks};
+
+/// Seals the source, and then takes the third store back to before the source's last write.
+fn roll_back_third_after_its_acknowledgement(seed: u64) -> Pair {
+    let mut pair = Pair::new(seed);
+    let image = pair.copy_volume(THIRD);
+    must_put(&mut pair, "x", "new");
+    pair.seal_without_target_leader();
+    pair.restore_volume(THIRD, image);
+    pair.recover_log(THIRD);
+    pair.block(pair.source.id, THIRD);
+    pair.start(THIRD);
+    pair
+}
+
+#[test]
+fn rolled_back_target_is_repaired_after_the_merge() {
+    for_each_seed(|seed| {
+        let mut pair = roll_back_third_after_its_acknowledgement(seed);
+        ticks(&mut pair, 20);
+        assert_eq!(pair.status(THIRD, pair.target.id).vote, raft::HardState::VOTE_LOST);
+
+        pair.clear_filters();
+        pair.expect_merged("new");
+    });
+}
+
+#[test]
+fn target_without_the_forgotten_source_gets_a_snapshot() {
+    for_each_seed(|seed| {
+        // The leader has not applied `Begin` when it reports the barrier.
+        let mut pair = Pair::with(seed, 3, long_pause());
+        let image = pair.copy_volume(THIRD);
+        must_put(&mut pair, "x", "new");
+        converge(&mut pair);
+        pair.stalled.insert(FIRST);
+        pair.request_merge();
+        ticks(&mut pair, 8);
+        assert!(pair.is_merging(THIRD) && !pair.is_merging(FIRST));
+
+        pair.restore_volume(THIRD, image);
+        pair.recover_log(THIRD);
+        pair.block(pair.source.id, THIRD);
+        pair.block(pair.source.id, FIRST);
+        pair.start(THIRD);
+        ticks(&mut pair, 6);
+        pair.stalled.clear();
+        pair.until("the target is repaired", |pair| pair.is_merging(THIRD));
+
+        pair.clear_filters();
+        pair.block(pair.source.id, THIRD);
+        pair.until("the third store has merged", |pair| pair.is_merged(THIRD));
+        pair.clear_filters();
+        pair.expect_merged("new");
+    });
+}
 
 /// Loses the first two stores, and waits until the third store has no leaders.
 fn lose_quorum(pair: &mut Pair) {

@@ -52,6 +52,7 @@ impl PlacementService {
             );
         }
 
+        let id = store.id;
         let joining = JoinRequest {
             store,
             first_regions: request.first_regions.into_iter().map(convert::region).collect(),
@@ -62,17 +63,18 @@ impl PlacementService {
         let config = self.pd.initial_config();
         let joined = self.scheduler.run(move |scheduler, _| {
             let joined = scheduler.join(joining, config)?;
-            Ok(scheduler::Response {
-                value: (joined.value, scheduler.level(), scheduler.initial_level()),
-                after: joined.after,
-            })
+            let response = internal::JoinResponse {
+                must_forget_regions: joined.value == JoinOutcome::MustDiscardRegions,
+                feature_level: scheduler.level().0,
+                initial_level: scheduler.initial_level().map_or(0, |level| level.0),
+                witnessed_log_mark: scheduler.witnessed_log_mark(id),
+            };
+            Ok(scheduler::Response { value: response, after: joined.after })
         });
 
-        let (joined, level, initial_level) = joined.await.map_err(status)?;
+        let response = joined.await.map_err(status)?;
         self.pin_configured_key_mode().await?;
-        let must_forget_regions = joined == JoinOutcome::MustDiscardRegions;
-        let initial_level = initial_level.map_or(0, |level| level.0);
-        Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0, initial_level })
+        Ok(response)
     }
 
     pub(super) async fn on_stay(
@@ -86,6 +88,7 @@ impl PlacementService {
 
         let renewed = self.scheduler.run(move |scheduler, _| {
             let renewed = scheduler.renew_registration(id, supported_level, registration)?;
+            scheduler.witness_log_mark(id, request.log_mark);
             if let Some(reported) = request.split_thresholds {
                 let internal::SplitThresholds { size, keys, queries_per_second, bytes_per_second } =
                     reported;

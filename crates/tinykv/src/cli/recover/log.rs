@@ -1,4 +1,5 @@
-//! `tinykv recover log`: makes the engine of a store usable after the loss of its Raft log.
+//! `tinykv recover log`: lets a store rejoin after the loss of its Raft log, or after its volume was
+//! restored from a snapshot.
 
 use std::{io::Write as _, path::PathBuf};
 
@@ -17,7 +18,7 @@ use crate::cli::{CliError, Format, Global, config, confirm::confirm, output::cou
 /// Arguments for `tinykv recover log`.
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
-    /// Data directory of the stopped store.
+    /// Data directory of the stopped node.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Skip the confirmation prompt.
@@ -43,9 +44,9 @@ pub(super) fn run(global: &Global, args: &LogArgs) -> Result<(), CliError> {
     }
 
     let question = format!(
-        "The replicas of a store without its log do not vote until a leader has rebuilt them, or \
-         `tinykv recover regions` has chosen them. A region that has no other replica loses the \
-         writes since its last flush. Reset the lost logs in {}?",
+        "Reset replicas do not vote until a leader has rebuilt them, or `tinykv recover regions` \
+         has chosen them. A region that has no other replica continues without the writes that \
+         this directory lacks. Reset all replicas in {}?",
         data.display()
     );
     confirm(args.yes, &question)?;
@@ -58,6 +59,15 @@ pub(super) fn run(global: &Global, args: &LogArgs) -> Result<(), CliError> {
         } else {
             writeln!(out, "store {store}: reset the log of {}", count(replicas, "replica"))?;
         }
+    }
+
+    let scheduler = server::config::scheduler_dir(data, 0);
+    if scheduler.exists() {
+        eprintln!(
+            "If this volume was restored and the cluster has other scheduler members, move {} \
+             away before you start the node. The only scheduler of a cluster must stay.",
+            scheduler.display()
+        );
     }
     Ok(())
 }

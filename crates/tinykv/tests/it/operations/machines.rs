@@ -258,6 +258,74 @@ pub(super) fn restored_and_copied_data(_: &Section, site: &mut Site) {
     site.ok("tinykv put after copy");
 }
 
+/// Restores the volume that holds a store and the only scheduler, while the one store with the newest
+/// write is down. No evidence of the rollback is left, so only the command keeps that write.
+pub(super) fn restore_volume(section: &Section, site: &mut Site) {
+    let reset = section.command("tinykv recover log").replace("DIR", "../store-1/store");
+    site.stop("store-3");
+    site.stop("store-1");
+    site.stop("scheduler-1");
+    site.copy("store-1/store", "image/store");
+    site.copy("scheduler-1/sched", "image/sched");
+    site.start_scheduler();
+    site.start_store(1);
+    site.ok("tinykv put x 5");
+
+    for node in ["store-1", "store-2", "scheduler-1"] {
+        site.kill(node);
+    }
+    site.remove("store-1/store");
+    site.remove("scheduler-1/sched");
+    site.copy("image/store", "store-1/store");
+    site.copy("image/sched", "scheduler-1/sched");
+    site.ok(&format!("{reset} --yes"));
+    site.start_scheduler();
+    site.start_store(3);
+    site.start_store(1);
+    expect_repair_by_store_2(site, "5\n");
+
+    // The scheduler rejects a copy from before a restart until it is reset.
+    site.stop("store-1");
+    site.remove("store-1/store");
+    site.copy("image/store", "store-1/store");
+    site.spawn("store-1", &Site::store_command(1));
+    let (code, log) = site.wait_for_exit("store-1");
+    assert!(code == Some(1) && log.contains("TK3008") && log.contains("recover log"), "{log}");
+    site.ok(&format!("{reset} --yes"));
+    site.start_store(1);
+    site.wait_until("the replica is repaired", |site| {
+        site.run_at("shell", "tinykv status").code == 0
+    });
+
+    // The scheduler proves a rollback within one incarnation. A store without a quorum writes
+    // nothing, so its copy is consistent.
+    for node in ["store-3", "store-2", "store-1"] {
+        site.stop(node);
+    }
+    site.start_store(1);
+    site.copy("store-1/store", "image/running");
+    site.start_store(2);
+    site.ok("tinykv put x 6");
+    site.kill("store-2");
+    site.kill("store-1");
+    site.remove("store-1/store");
+    site.copy("image/running", "store-1/store");
+    site.start_store(3);
+    site.start_store(1);
+    expect_repair_by_store_2(site, "6\n");
+}
+
+/// Checks that store 1 has no say before store 2 returns, and that the key `x` then has `value`.
+fn expect_repair_by_store_2(site: &mut Site, value: &str) {
+    let status = |site: &Site| site.run_at("shell", "tinykv status");
+    site.wait_until("the status reports the reset store", |site| {
+        status(site).out.contains("has lost its Raft log")
+    });
+    site.start_store(2);
+    site.wait_until("the replica is repaired", |site| status(site).code == 0);
+    assert_eq!(site.ok("tinykv get x"), value);
+}
+
 /// Recovers from quorum loss. The test also kills the scheduler during the recovery, and checks
 /// that a removed store cannot rejoin.
 pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
@@ -320,8 +388,19 @@ pub(super) fn recover_lost_logs(section: &Section, site: &mut Site) {
         status(site).out.matches("has lost its Raft log").count() == 2
     });
 
-    site.ok(&recover);
-    assert_eq!(site.ok("tinykv get x"), "3\n");
+    // The recovery outlasts a restart of the scheduler, and waits for a store that restarts too.
+    let mut recovery = site.command("shell", &recover).spawn().unwrap();
+    let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("Unsafe recovery started")));
+    site.kill("scheduler-1");
+    site.kill("store-2");
+    recovery.kill().unwrap();
+    recovery.wait().unwrap();
+    site.start_scheduler();
+    site.start_store(2);
+    site.wait_until("the region is recovered", |site| {
+        site.run_at("shell", "tinykv get x").out == "3\n"
+    });
     site.wait_until("the replicas are rebuilt", |site| status(site).code == 0);
     site.ok("tinykv verify");
 }
