@@ -106,7 +106,7 @@ pub(crate) struct Overrides {
     /// `--mode`.
     #[arg(long, conflicts_with_all = ["sickness", "scope", "drill", "rules"])]
     stale_leaders: bool,
-    /// Make stores lose their Raft logs in every seed, in safety mode with 3 to 7 stores.
+    /// Lose Raft logs and roll back volumes in every seed, in safety mode with 3 to 7 stores.
     #[arg(long, conflicts_with_all = ["sickness", "scope", "drill", "rules", "stale_leaders"])]
     lost_logs: bool,
     /// Name of a mutant (a deliberate bug) to enable.

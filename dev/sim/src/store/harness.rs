@@ -59,6 +59,8 @@ pub(super) struct Harness {
     /// the scheduler's responses to those requests.
     pub(super) pending_joins: BTreeMap<MachineId, JoinRequest>,
     pub(super) join_responses: Vec<(Registrant, Result<(), Error>)>,
+    /// The log mark in the scheduler's last response to each store's registration.
+    pub(super) witnessed_marks: BTreeMap<StoreId, u64>,
     /// Stores that have reported their highest seen IDs and timestamps to the current scheduler
     /// leader.
     pub(super) reported_seen: BTreeSet<StoreId>,
@@ -117,6 +119,7 @@ impl Harness {
             client_rng: root.stream("whom clients ask"),
             pending_joins: BTreeMap::new(),
             join_responses: Vec::new(),
+            witnessed_marks: BTreeMap::new(),
             reported_seen: BTreeSet::new(),
             is_rolled_back: false,
             recovered_at: 0,
@@ -147,6 +150,10 @@ impl Harness {
     /// Returns the machine that hosts `store`, or `None` if the store's disk was wiped.
     pub(super) fn machine_of(&self, store: StoreId) -> Option<MachineId> {
         self.stores.iter().position(|known| *known == store)
+    }
+
+    pub(super) fn witnessed_mark(&self, store: StoreId) -> u64 {
+        self.witnessed_marks.get(&store).copied().unwrap_or(0)
     }
 
     /// Records that `store` has reported its highest seen IDs and timestamps to `scheduler`.

@@ -100,6 +100,15 @@ pub(super) fn fetch_region(region: RegionId, start_key: Bytes, context: &mut Pro
     call_scheduler(context, Box::new(request));
 }
 
+/// Tells the scheduler a store's durable log mark.
+pub(super) fn report_log_mark(store: StoreId, mark: u64, context: &mut ProcessContext<'_>) {
+    let request = move |core: &mut Scheduler, _| -> Deferred {
+        core.witness_log_mark(store, mark);
+        None
+    };
+    call_scheduler(context, Box::new(request));
+}
+
 /// Allocates an ID for a store that has lost its Raft log.
 pub(super) fn allocate_id(context: &mut ProcessContext<'_>) {
     let machine = context.machine();

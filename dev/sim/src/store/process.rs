@@ -25,7 +25,7 @@ use raftstore::{
     apply::{RangeJob, Task},
     shell::{TickTimes, Views},
     snapshot::Snapshots,
-    store::{Input, Output, Response},
+    store::{Input, Output, Response, reset_if_rolled_back},
 };
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
@@ -135,7 +135,10 @@ impl StoreProcess {
     ) -> raftstore::Result<StoreProcess> {
         let options = &harness.options;
         let engine = disks.engine();
-        let (keys, log, log_writer, snapshots) = open_files(disks, options)?;
+        let (keys, log, mut log_writer, snapshots) = open_files(disks, options)?;
+        if reset_if_rolled_back(&*engine, &log, &snapshots, harness.witnessed_mark(store_id))? {
+            log_writer.sync()?;
+        }
 
         let settings_rng = &mut rng.clone().fork();
         let config = options.store_config(store_id, settings_rng);
@@ -458,6 +461,9 @@ impl StoreProcess {
                 Output::Report(report) => operators::send_region_heartbeat(*report, context),
                 Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
                 Output::AllocateId => operators::allocate_id(context),
+                Output::ReportLogMark(mark) => {
+                    operators::report_log_mark(self.store_id, mark, context)
+                }
                 Output::FetchRegion { region_id, start_key } => {
                     operators::fetch_region(region_id, start_key, context)
                 }

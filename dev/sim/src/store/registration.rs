@@ -151,7 +151,9 @@ impl World {
             let joined = core.join(request, ClusterConfig::default());
             let after = joined.as_ref().map_or(core.position(), |response| response.after);
             let joined = joined.map(|_| ());
+            let mark = core.witnessed_log_mark(registrant.store);
             let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.witnessed_marks.insert(registrant.store, mark);
                 context.harness.join_responses.push((registrant, joined))
             };
             Some((after, Box::new(respond)))

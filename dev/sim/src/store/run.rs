@@ -4,13 +4,14 @@
 pub(super) mod idle;
 pub(super) mod lost_logs;
 mod phases;
+mod rollbacks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_log::RaftLog;
 use runtime::Rng;
 use scheduler::{Error, RuleBundle};
-use types::RegionId;
+use types::{RegionId, StoreId};
 
 use self::{idle::IdlePeriod, phases::Phase};
 use super::{
@@ -27,7 +28,7 @@ use super::{
     sickness::SPACE_LIMITS,
     simulation::sample,
     status::Status,
-    txn::Txns,
+    txn::{Txns, WrongClocks},
     world::World,
 };
 use crate::{
@@ -79,6 +80,13 @@ pub(super) struct Cluster {
     idle_since: Option<Time>,
     idle_period: IdlePeriod,
     lost_logs_rng: Rng,
+    /// The image that the next loss restores.
+    image: Option<rollbacks::Image>,
+    /// The stores with a restored volume that have not registered since.
+    unchecked_volumes: BTreeSet<StoreId>,
+    /// The stores that have had a reason to be reset.
+    ever_reset: BTreeSet<StoreId>,
+    wrong_clocks: Option<WrongClocks>,
     status: Status,
     /// Whether the final history checks have already run.
     is_checked: bool,
@@ -122,6 +130,7 @@ impl Scenario for Cluster {
         if settings.has_idle_periods {
             options.add_idle_periods(root, &mut swarm);
         }
+        let wrong_clocks = WrongClocks::sample(root, settings, &mut swarm, &options);
         let stores = swarm.machines;
         let rules = Rules::sample(root, settings, stores, &mut options);
         let mut world_options = swarm.world_options(settings.text);
@@ -168,7 +177,11 @@ impl Scenario for Cluster {
             idle_since: None,
             idle_period: IdlePeriod::new(root),
             lost_logs_rng: root.stream("lost logs"),
+            image: None,
+            unchecked_volumes: BTreeSet::new(),
+            ever_reset: BTreeSet::new(),
             status: Status::new(root.stream("status")),
+            wrong_clocks,
             is_checked: false,
             swarm,
             options,
@@ -188,6 +201,9 @@ impl Scenario for Cluster {
         self.nemesis.start(&mut self.world);
         self.clients.start(&mut self.world);
         self.txns.start(&mut self.world);
+        if self.wrong_clocks.is_some() {
+            self.txns.start_future_reader(&self.world);
+        }
 
         for action in [
             Action::SendHeartbeats,
@@ -293,6 +309,7 @@ impl Scenario for Cluster {
             Action::Idle(action) => self.on_idle_action(action),
             Action::LoseLog(action) => self.on_log_action(action),
             Action::CheckPhase => {
+                self.check_resets()?;
                 self.check_log_repairs();
                 self.check_phase()?;
             }
@@ -302,6 +319,9 @@ impl Scenario for Cluster {
                 }
                 self.drive_rules()?;
                 self.world.measure_scheduler_round_trips();
+                if let Some(clocks) = &mut self.wrong_clocks {
+                    clocks.tick(&mut self.world)?;
+                }
                 self.status.check(&mut self.world)?;
             }
         }
@@ -488,11 +508,16 @@ impl Cluster {
             Err(_) if is_copy => self.clones.on_rejected(registrant),
             // The scheduler may not know a region's newer replicas yet. Follow the error's remedy.
             Err(Error::LastReplica { .. }) => self.world.decommission_wiped_stores(),
+            // The responses to repeated requests may arrive after the operator has acted.
+            Err(Error::OutdatedData { .. }) if self.placement.reset_stores.contains(&store) => {
+                self.check_restored_volume(machine, true);
+            }
             Ok(()) if !is_copy => {
                 let is_current = self.world.harness.stores[machine] == store;
                 let should_start =
                     self.world.process(machine).is_none() && !self.dead.contains(&machine);
                 if is_current && should_start {
+                    self.check_restored_volume(machine, false);
                     self.world.open(machine);
                 }
             }

@@ -34,7 +34,8 @@ pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope)] = &[
     ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All),
 ];
 
-/// The share of the seeds in safety mode in which stores lose their Raft logs.
+/// The share of the seeds in safety mode in which stores lose their Raft logs, or get their volumes
+/// restored.
 const LOST_LOGS_PROBABILITY: f64 = 0.2;
 
 /// The cluster simulation, with stores, a scheduler and clients.
@@ -49,6 +50,7 @@ impl Simulation for Stores {
     const MUTANTS: &'static [&'static [runner::Mutant]] = &[
         raftstore::MUTANTS,
         txn::MUTANTS,
+        txn::CLOCK_MUTANTS,
         client::MUTANTS,
         scheduler::MUTANTS_WITH_STORES,
         engine::MUTANTS,
@@ -89,7 +91,7 @@ impl Simulation for Stores {
             // At the highest latencies, Raft deposes a leader by itself.
             drill: (sickness == Some(Sickness::SlowNetwork)).then_some(0),
             has_stale_leaders: name == "txn_lock_needs_no_lease",
-            has_lost_logs: name == "reset_replica_votes",
+            has_lost_logs: matches!(name, "reset_replica_votes" | "rollback_is_ignored"),
             ..Self::DEFAULT_SETTINGS
         }
     }

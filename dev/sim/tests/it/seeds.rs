@@ -108,6 +108,13 @@ fn store_simulation_catches_mutant() {
 }
 
 #[test]
+fn store_simulation_catches_trust_in_wrong_clocks() {
+    let results = Vec::from_iter(mutants::test::<Stores>(txn::CLOCK_MUTANTS, 1, 100, 1));
+    assert_eq!(results[0].property.as_deref(), Some("no key expires early"), "{results:#?}");
+    assert!(results[1].caught_by.is_some(), "{results:#?}");
+}
+
+#[test]
 fn store_simulation_catches_harmful_admission() {
     let names = [("admission_fails_patient_callers", ""), ("admission_skips_rollback_record", "")];
     let results = Vec::from_iter(mutants::test::<Stores>(&names, 1, 40, 1));
@@ -178,12 +185,14 @@ fn stale_leaders_cause_no_violations() {
 fn lost_logs_cause_no_violations() {
     let settings = Settings { has_lost_logs: true, ..Settings::with_chaos(20 * SECOND) };
     let mut lost = 0;
+    let mut restored = 0;
     for seed in 1..=4 {
         let run = Stores::run(seed, settings);
         assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
         lost += run.counts.get("logs_lost").unwrap_or(&0);
+        restored += run.counts.get("volumes_restored").unwrap_or(&0);
     }
-    assert!(lost > 0);
+    assert!(lost > 0 && restored > 0, "{lost} lost logs and {restored} restored volumes");
 }
 
 #[test]

@@ -1,18 +1,22 @@
-//! Loses the Raft logs of stores, and runs the recovery of `tinykv recover log`.
+//! Loses the Raft logs of stores, or restores earlier images of their volumes (`rollbacks.rs`), and
+//! runs the recovery of `tinykv recover log`.
 //!
 //! During chaos, a store loses its log only if the other replicas keep every quorum. No unsafe
 //! recovery runs then, so no acknowledged write may be lost. The loss phase also takes quorums.
 
 use std::path::Path;
 
-use raftstore::store::{record_lost_log, reset_lost_logs};
+use raftstore::store::recover_log;
 use runtime::Fs;
+use storage::identity;
 
 use super::{Cluster, phases::Phase};
 use crate::{
+    checker::{Verdict, Violation},
     counts::count,
     nemesis::NemesisAction,
     rng::{index, log_uniform},
+    scheduler::EPOCH,
     store::{Action, process::open_files},
     swarm::SECOND,
     world::{MachineId, Side, network::exponential},
@@ -21,12 +25,21 @@ use crate::{
 /// The mean interval between two attempts to lose a log. Many fail, because a conf change is pending.
 const ATTEMPT_INTERVAL: u64 = 2 * SECOND;
 
+/// The share of the attempts that restore a volume.
+const IMAGE_PROBABILITY: f64 = 0.5;
+
+/// The share of the images that wait for a later attempt.
+const OLD_IMAGE_PROBABILITY: f64 = 0.4;
+
+/// The share of the remaining attempts in which a running store resets itself and loses nothing.
+const FALSE_ALARM_PROBABILITY: f64 = 0.3;
+
 /// A step of the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogAction {
     /// Chooses the stores, and may cut one off so that it lags.
     Prepare,
-    /// `victim` loses its log. If there is a laggard, all other stores lose power at the same time.
+    /// `victim` loses state. If there is a laggard, all other stores lose power at the same time.
     /// Only the victim can then elect the laggard, which lacks committed entries.
     Strike { victim: MachineId, laggard: Option<MachineId> },
 }
@@ -52,9 +65,18 @@ impl Cluster {
 
     fn prepare_log_loss(&mut self) {
         let stores = self.world.harness.stores.len();
-        let victim = index(&mut self.lost_logs_rng, stores);
+        let imaged = self.image.as_ref().and_then(|it| self.world.harness.machine_of(it.store));
+        let victim = imaged.unwrap_or_else(|| index(&mut self.lost_logs_rng, stores));
         if !self.tolerates_loss_of(victim) {
             return self.schedule_log_loss();
+        }
+
+        if imaged.is_none() && self.lost_logs_rng.chance(IMAGE_PROBABILITY) {
+            self.take_image(victim);
+            // An old image also lacks splits, merges and conf changes.
+            if self.lost_logs_rng.chance(OLD_IMAGE_PROBABILITY) {
+                return self.schedule_log_loss();
+            }
         }
 
         let rng = &mut self.lost_logs_rng;
@@ -76,7 +98,14 @@ impl Cluster {
         }
 
         self.record_fault_on(victim);
-        self.lose_log(victim);
+        let store = self.world.harness.stores[victim];
+        if let Some(image) = self.image.take_if(|image| image.store == store) {
+            self.restore_image(victim, image);
+        } else if self.lost_logs_rng.chance(FALSE_ALARM_PROBABILITY) {
+            self.raise_false_alarm(victim);
+        } else {
+            self.lose_log(victim);
+        }
 
         let Some(laggard) = laggard else { return };
         let others =
@@ -98,37 +127,71 @@ impl Cluster {
     pub(super) fn lose_log(&mut self, machine: MachineId) {
         self.world.crash(machine);
 
-        // The recovery cannot notice a partial loss that spares all applied entries.
         let is_partial = self.lost_logs_rng.chance(0.3);
-        if is_partial && matches!(self.recover_log(machine, 1), Ok(1..)) {
+        self.delete_segments(machine, if is_partial { 1 } else { usize::MAX });
+        if is_partial && self.recover_log(machine).is_ok() {
             count("logs_truncated");
-        } else if self.recover_log(machine, usize::MAX).expect("recovery should succeed") == 0 {
-            // No region was flushed. The command records such a loss if the log is unreadable.
-            record_lost_log(&*self.world.disk(machine).engine()).expect("engine should be healthy");
+        } else {
+            self.delete_segments(machine, usize::MAX);
+            self.recover_log(machine).expect("recovery should succeed");
         }
 
         count("logs_lost");
         self.world.trace.line(self.world.now(), || format!("m{machine} has lost its Raft log"));
-        self.placement.reset_stores.insert(self.world.harness.stores[machine]);
+        self.boot_reset_store(machine);
+    }
+
+    /// Schedules the start of a store that has lost state.
+    pub(super) fn boot_reset_store(&mut self, machine: MachineId) {
+        self.expect_reset(machine);
         let downtime = self.lost_logs_rng.range(1..SECOND);
         self.world.schedule(downtime, NemesisAction::Boot(machine).into());
     }
 
-    /// Deletes the `segments` newest segments, and returns the number of reset replicas.
-    fn recover_log(&self, machine: MachineId, segments: usize) -> raftstore::Result<usize> {
-        let disks = self.world.disk(machine);
-        let fs = disks.files.fs();
+    pub(super) fn expect_reset(&mut self, machine: MachineId) {
+        let store = self.world.harness.stores[machine];
+        self.placement.reset_stores.insert(store);
+        self.ever_reset.insert(store);
+    }
+
+    /// Deletes the `segments` newest segments of a stopped store's log.
+    fn delete_segments(&self, machine: MachineId, segments: usize) {
+        let fs = self.world.disk(machine).files.fs();
         let paths = fs.list(Path::new("/store/raft")).expect("the log should exist");
         let newest = paths.iter().rev().filter(|path| path.extension() == Some("log".as_ref()));
         for path in newest.take(segments) {
             fs.remove(path).expect("the disk should be healthy");
         }
         fs.sync_dir(Path::new("/store/raft")).expect("the disk should be healthy");
+    }
+
+    /// Does what `tinykv recover log` does to a stopped store.
+    pub(super) fn recover_log(&self, machine: MachineId) -> raftstore::Result<()> {
+        let disks = self.world.disk(machine);
+        let engine = disks.engine();
+        let now_ms = (EPOCH as u64 + self.world.now()) / 1_000;
 
         let (_, log, mut writer, snapshots) = open_files(disks, &self.options)?;
-        let replicas = reset_lost_logs(&*disks.engine(), &log, &snapshots)?;
+        recover_log(&*engine, &log, &snapshots, now_ms)?;
         writer.sync()?;
-        Ok(replicas)
+
+        let state = identity::load_registration_state(&*engine).expect("engine should be healthy");
+        if let Some(mut state) = state {
+            state.supersede(now_ms);
+            identity::save_registration_state(&*engine, &state).expect("engine should be healthy");
+        }
+        Ok(())
+    }
+
+    /// Checks that no ordinary fault looks like a rollback.
+    pub(super) fn check_resets(&self) -> Verdict {
+        let mut intact = self.world.stores().filter(|it| !self.ever_reset.contains(&it.1));
+        match intact.find(|it| it.2.store.lacks_id_bound() || it.2.store.has_reset_peers()) {
+            Some((_, store, _)) => {
+                Err(Violation::new("an intact store is never reset", format!("store {store}")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Forgets the stores that have a repaired replica of each of their regions.
@@ -146,16 +209,7 @@ impl Cluster {
                 region.peer_on(store).is_some()
                     && process.store.regions().all(|local| local.id != region.id)
             });
-
-            // A crash resets a replica again until its snapshot is durable.
-            let mut statuses =
-                process.store.regions().flat_map(|it| process.store.raft_status(it.id));
-            let awaits_fsync = statuses.any(|status| status.persisted + 1 < status.first_index);
-
-            lacks_replica
-                || awaits_fsync
-                || process.store.has_reset_peers()
-                || process.store.lacks_id_bound()
+            lacks_replica || process.store.has_reset_peers() || process.store.lacks_id_bound()
         });
     }
 }
