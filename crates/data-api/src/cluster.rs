@@ -3,7 +3,8 @@
 //! A request without `mode` addresses the keys that `tinykv get` shows: the cluster's key mode in
 //! API mode v1, and raw keys in the other modes. A new v1 cluster has no key mode yet. The API then
 //! uses transactional keys, because they support every operation. The first write pins that mode,
-//! and the command line follows it.
+//! and the command line follows it. In API mode v2, such a request fails rather than miss a
+//! transactional key.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -12,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, ClusterState, KeyLayout, Kind, RawClient, TxnClient};
+use client::{Client, ClusterState, Direction, KeyLayout, Kind, RawClient, TxnClient};
 use config::Config;
 use http::StatusCode;
 use rpc::{net::web_guard::Problem, process::Process};
@@ -23,7 +24,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 use types::{
-    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, limits, parse::Address, sync::Mutex,
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key, limits, parse::Address, sync::Mutex,
 };
 
 use crate::{
@@ -220,20 +221,28 @@ impl Target {
             .key_mode
     }
 
-    /// Returns a header with a hint if the request has no `mode`, and `range` has only keys of the
-    /// other kind.
-    pub(crate) async fn hint(
+    /// Fails if the request uses raw keys only by default, and `range` has a transactional key.
+    pub(crate) async fn check_range(
         &self,
         context: &Context,
         range: KeyRange,
-    ) -> Option<[(&'static str, String); 1]> {
-        if context.mode.is_some() {
-            return None;
+    ) -> Result<(), Failure> {
+        if context.mode.is_some() || self.api_mode != ApiMode::V2 {
+            return Ok(());
         }
-        let other = timeout_at(self.deadline, self.client.missed_key_mode(self.key_mode, range))
-            .await
-            .ok()??;
-        Some([("tinykv-hint", format!("only {other} keys match; add mode={}", other.name()))])
+
+        let snapshot = self.txn().snapshot(self.read(self.client.timestamp()).await?);
+        let found = self.read(snapshot.scan_with(range, 1, Direction::Forward, true)).await?;
+        let Some(pair) = found.first() else { return Ok(()) };
+        let detail =
+            format!("the request would miss the transactional key {}", key::display(&pair.key));
+        Err(Problem::new(StatusCode::CONFLICT, Code::KeyModeConflict, detail)
+            .with_cause(
+                "In API mode v2, raw and transactional keys are separate, and a request works on \
+                 one kind.",
+            )
+            .with_remedy("add mode=txn or mode=raw to the query")
+            .into())
     }
 
     /// Returns a raw client whose operations end at the request's deadline.

@@ -160,6 +160,21 @@ enum Operation {
     Txn(Txn),
 }
 
+impl Operation {
+    /// Returns the keys among which the operation could miss those of the other kind. A read of one
+    /// key is checked only after a miss, a scan only on its first page, and a TTL implies a raw key.
+    fn range_to_check(&self, context: &Context) -> Option<KeyRange> {
+        match self {
+            Operation::Put(key, _) if context.ttl.is_none() => Some(KeyRange::point(key)),
+            Operation::Delete(key) | Operation::Cas(Cas { key, ttl: None, .. }) => {
+                Some(KeyRange::point(key))
+            }
+            Operation::Scan(scan) if scan.after.is_none() => Some(scan.range.clone()),
+            _ => None,
+        }
+    }
+}
+
 /// Runs `operation`. A read is cancelled if its client disconnects. A write runs in a task of its
 /// own, because an interrupted commit would leave locks for other requests to wait for.
 async fn execute(
@@ -212,8 +227,10 @@ async fn perform(
     mut memory: Reservation,
 ) -> Result<Response, Failure> {
     check_mode(operation, context, target)?;
+    if let Some(range) = operation.range_to_check(context) {
+        target.check_range(context, range).await?;
+    }
 
-    let mut hint = None;
     let (object, ts) = match (operation, target.key_mode) {
         (Operation::Get(key), _) => return read_value(key, context, target, memory).await,
         (Operation::Put(key, value), KeyMode::Raw) => {
@@ -222,7 +239,6 @@ async fn perform(
         }
         (Operation::Delete(key), KeyMode::Raw) => {
             target.raw().delete(key.clone()).await?;
-            hint = target.hint(context, KeyRange::point(key)).await;
             (None, None)
         }
         (Operation::Put(key, value), KeyMode::Txn) => {
@@ -235,9 +251,6 @@ async fn perform(
         }
         (Operation::Scan(scan), _) => {
             let (page, ts) = scan.run(target, &mut memory).await?;
-            if page["pairs"].as_array().is_some_and(Vec::is_empty) {
-                hint = target.hint(context, scan.range.clone()).await;
-            }
             (Some(page), ts)
         }
         (Operation::Cas(cas), _) => {
@@ -252,13 +265,13 @@ async fn perform(
     };
 
     let Some(object) = object else {
-        return Ok(with_timestamp(ts, (StatusCode::NO_CONTENT, hint, ())));
+        return Ok(with_timestamp(ts, StatusCode::NO_CONTENT));
     };
     if memory.bytes() >= HEAVY_BYTES {
         offload::enter_heavy().await;
     }
     let body = memory.into_body(format!("{}\n", Value::Object(object)).into());
-    Ok(with_timestamp(ts, ([(header::CONTENT_TYPE, "application/json")], hint, body)))
+    Ok(with_timestamp(ts, ([(header::CONTENT_TYPE, "application/json")], body)))
 }
 
 fn with_timestamp(ts: Option<TimeStamp>, response: impl IntoResponse) -> Response {
@@ -335,14 +348,13 @@ async fn read_value(
     };
 
     let (Some(value), ttl) = target.read_values(1, read).await? else {
+        target.check_range(context, KeyRange::point(key)).await?;
         let detail = format!("key not found: {}", key::display(key));
-        let hint = target.hint(context, KeyRange::point(key)).await;
-        let remedy = match hint {
-            Some(_) => "add ?mode=txn, because the key exists among the transactional keys",
-            None => "list keys with POST /api/v1/scan",
-        };
         let problem = Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail);
-        return Ok(with_timestamp(read_ts, (hint, problem.with_remedy(remedy))));
+        return Ok(with_timestamp(
+            read_ts,
+            problem.with_remedy("list keys with POST /api/v1/scan"),
+        ));
     };
 
     memory.grow(value.len())?;

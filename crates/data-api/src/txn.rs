@@ -105,7 +105,7 @@ impl Txn {
         let mut txn = if self.ranges().next().is_some() {
             target.read(target.txn().begin_serializable()).await?
         } else {
-            target.read(target.txn().begin()).await?
+            target.read(target.txn().begin_optimistic()).await?
         };
 
         // Values are read one at a time, because each of them may have the maximum size.

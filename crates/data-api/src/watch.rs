@@ -142,12 +142,12 @@ async fn start(
         };
         let context = &context;
         async move {
-            let hint = target.hint(context, source.options.range.clone()).await;
+            target.check_range(context, source.options.range.clone()).await?;
             let own = target.read(Box::pin(source.open(source.options.clone()))).await?;
-            Ok::<_, Failure>((source, own, hint))
+            Ok::<_, Failure>((source, own))
         }
     };
-    let (source, own, hint) = Box::pin(api.cluster.run(&context, deadline, attempt)).await?;
+    let (source, own) = Box::pin(api.cluster.run(&context, deadline, attempt)).await?;
 
     let once = options.once;
     let (mut sink, body) = Sink::new(context, options.range);
@@ -171,7 +171,7 @@ async fn start(
 
     // The second header stops nginx from buffering the stream.
     let headers = [("content-type", sse::MEDIA_TYPE), ("x-accel-buffering", "no")];
-    Ok((headers, hint, body).into_response())
+    Ok((headers, body).into_response())
 }
 
 impl Fields {

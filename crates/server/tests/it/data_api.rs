@@ -3,6 +3,7 @@
 mod contract;
 mod openapi;
 mod ranges;
+mod recipes;
 pub(crate) mod watch;
 
 use std::time::Duration;
@@ -181,7 +182,7 @@ async fn keyspaces_and_key_modes_are_separate_and_raw_keys_expire() {
     let (server, api) = start(ApiMode::V2, |_| {}).await;
     let client = client(&server).await;
     client.create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
-    let queries = ["", "mode=txn", "keyspace=app", "keyspace=app&mode=txn"];
+    let queries = ["mode=raw", "mode=txn", "keyspace=app&mode=raw", "keyspace=app&mode=txn"];
     for query in queries {
         assert_eq!(api.get(&format!("a?{query}")).await, None);
         api.put(&format!("a?{query}"), query).await;
@@ -191,7 +192,7 @@ async fn keyspaces_and_key_modes_are_separate_and_raw_keys_expire() {
         assert_eq!(page["pairs"], json!([{"key": "a", "value": query}]));
     }
     let app = client.with_keyspace("app").await.unwrap();
-    assert_eq!(app.raw().get("a").await.unwrap().unwrap(), "keyspace=app");
+    assert_eq!(app.raw().get("a").await.unwrap().unwrap(), "keyspace=app&mode=raw");
     let problem = api.send("POST txn", "{}").await;
     assert!(problem.json()["try"].as_str().unwrap().contains("?mode=txn"));
 
@@ -515,14 +516,26 @@ async fn web_pages_reach_no_route_of_any_member_or_store() {
 }
 
 #[tokio::test]
-async fn request_without_a_mode_is_told_of_missed_transactional_keys() {
+async fn request_without_a_mode_fails_rather_than_miss_a_transactional_key() {
     let (_server, api) = start(ApiMode::V2, |_| {}).await;
-    api.put("a?mode=txn", "1").await;
+    api.put("a/1?mode=txn", "txn").await;
+    api.put("a/2", "raw").await;
 
-    // A response omits the hint if its search is slow.
-    let has_hint = async |line| api.send(line, "").await.headers.contains_key("tinykv-hint");
-    for line in ["GET kv/a", "GET scan?prefix=a", "DELETE kv/a"] {
-        eventually::eventually(line, async || has_hint(line).await, |found| *found).await;
+    for (line, body) in [
+        ("GET kv/a/1", ""),
+        ("PUT kv/a/1", "raw"),
+        ("DELETE kv/a/1", ""),
+        ("POST cas", r#"{"key": "a/1", "expected": null, "value": "raw"}"#),
+        ("GET scan?prefix=a/", ""),
+        ("POST scan", "{}"),
+        ("GET watch?prefix=a/&once=true", ""),
+    ] {
+        assert_eq!(api.send(line, body).await.error(), "409 TK4101", "{line}");
     }
-    assert!(!has_hint("GET kv/b").await && !has_hint("GET kv/a?mode=raw").await);
+
+    assert_eq!(pages(&api, "scan?mode=raw", json!({})).await, ["a/2"]);
+    assert_eq!(pages(&api, "scan?mode=txn", json!({})).await, ["a/1"]);
+    assert_eq!(pages(&api, "scan", json!({"prefix": "a/2"})).await, ["a/2"]);
+    assert_eq!(api.get("a/1?mode=raw").await, None);
+    assert_eq!(api.get("b").await, None);
 }

@@ -91,7 +91,7 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     }
 
     for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {
-        let line = format!("GET /api/v1/scan?prefix={prefix}");
+        let line = format!("GET /api/v1/scan?prefix={prefix}&mode=raw");
         assert_eq!(send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap().status, status);
     }
 }

@@ -18,13 +18,13 @@ use crate::{authorization::routes, common::cluster, members};
 
 /// One valid request for each operation on keys. `KEY` stands for the key.
 const OPERATIONS: [(&str, &str); 8] = [
-    ("PUT kv/KEY?", "value"),
+    ("PUT kv/KEY?mode=raw&", "value"),
     ("GET kv/KEY?", ""),
-    ("DELETE kv/KEY?", ""),
+    ("DELETE kv/KEY?mode=raw&", ""),
     ("GET scan?prefix=KEY&", ""),
     ("GET watch?prefix=KEY&once=true&", ""),
     ("POST scan?", r#"{"prefix": "KEY"}"#),
-    ("POST cas?", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
+    ("POST cas?mode=raw&", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
     ("POST txn?mode=txn&", r#"{"success": [{"put": {"key": "KEY", "value": "v"}}]}"#),
 ];
 

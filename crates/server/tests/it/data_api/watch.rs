@@ -177,7 +177,7 @@ async fn shared_feeds_keep_keyspaces_and_key_modes_apart() {
         api.put(&format!("other?{scope}"), "1").await;
     }
 
-    let _first = open(&server, "", "").await;
+    let _first = open(&server, "mode=raw", "").await;
     let queries = scopes.map(|scope| format!("prefix=k&{scope}"));
     let watchers = join_all(queries.iter().map(|query| open(&server, query, ""))).await;
     for (scope, mut events) in scopes.into_iter().zip(watchers) {
