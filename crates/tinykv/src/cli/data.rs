@@ -27,7 +27,7 @@ use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
 use super::{
     CliError, Format, Global, config,
     confirm::confirm,
-    key_hints::Hints,
+    key_hints::{Hints, unsupported_on_tikv},
     key_mode::PinNotice,
     output::{self, Align, escape, json_bytes},
     port_owner, txn_data,
@@ -36,13 +36,14 @@ use super::{
 /// Options that select the data a command operates on: column family, key mode and keyspace.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct ScopeArgs {
-    /// Column family to use: default, lock or write.
+    /// Column family of raw keys: default, lock or write.
     #[arg(long, value_name = "CF", default_value = "default", value_parser = parse_cf, help_heading = "Data")]
     pub cf: Cf,
-    /// Use the raw key-value API, regardless of the cluster's key mode.
+    /// Use raw keys. In API mode v2, a command without --raw or --txn uses them too, but fails if it
+    /// would miss transactional keys.
     #[arg(long, conflicts_with = "txn", help_heading = "Data")]
     pub raw: bool,
-    /// Use the transactional API, regardless of the cluster's key mode.
+    /// Use transactional keys.
     #[arg(long, help_heading = "Data")]
     pub txn: bool,
     /// Keyspace to use (API mode v2 only) [default: DEFAULT].
@@ -114,7 +115,7 @@ pub(super) struct DeleteArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The deletion is not atomic: it proceeds one region at a time. Transactional keys are \
-         deleted in batches of 1,024 keys per transaction."
+         deleted in transactions of up to 1,024 keys."
 )]
 pub(super) struct DeleteRangeArgs {
     /// Start of the range (inclusive).
@@ -437,28 +438,37 @@ async fn execute(
         PinNotice::default()
     };
 
-    let result = match mode {
-        KeyMode::Raw => perform(op, &client.raw().with_cf(scope.cf), format, &mut out).await,
-        KeyMode::Txn => txn_data::perform_autocommit(op, &client.txn(), format, &mut out).await,
-    };
+    let result = scope.autocommit(&client, mode, op, format, &mut out).await;
     notice.check(global, &client).await;
-
-    scope.hints(global, &client, mode).explain(op, result).await
+    result
 }
 
 impl ScopeArgs {
-    /// Returns whether the user has chosen a key mode.
+    /// Returns whether the user has chosen a key mode. Only raw keys have other column families.
     pub(super) fn has_mode(&self) -> bool {
-        self.raw || self.txn
+        self.raw || self.txn || self.cf != Cf::Default
     }
 
-    pub(super) fn hints<'a>(
+    /// Executes `op` outside a transaction. Returns the same number as [`perform`].
+    pub(super) async fn autocommit(
         &self,
-        global: &'a Global,
-        client: &'a Client,
+        client: &Client,
         mode: KeyMode,
-    ) -> Hints<'a> {
-        Hints { global, client, mode, is_deliberate: self.has_mode() }
+        op: &Op,
+        format: Format,
+        out: &mut impl Write,
+    ) -> Result<usize, CliError> {
+        let hints = self.hints(client, mode);
+        hints.check_op(op).await?;
+        let result = match mode {
+            KeyMode::Raw => perform(op, &client.raw().with_cf(self.cf), format, out).await,
+            KeyMode::Txn => txn_data::perform_autocommit(op, &client.txn(), format, out).await,
+        };
+        hints.explain(op, result).await
+    }
+
+    pub(super) fn hints<'a>(&self, client: &'a Client, mode: KeyMode) -> Hints<'a> {
+        Hints { client, mode, is_deliberate: self.has_mode() }
     }
 
     /// Connects to the cluster and selects the keyspace.
@@ -468,13 +478,39 @@ impl ScopeArgs {
     }
 
     /// Returns the key mode to use. `--raw` or `--txn` takes precedence over the cluster's key
-    /// mode. If the cluster has no key mode yet, the default is raw.
+    /// mode. If a tinykv cluster has no key mode, the default is raw.
     pub(super) async fn mode(&self, client: &Client) -> Result<KeyMode, CliError> {
-        Ok(match (self.raw, self.txn) {
+        let mode = match (self.raw, self.txn) {
             (true, _) => KeyMode::Raw,
             (false, true) => KeyMode::Txn,
+            (false, false) if client.is_tikv() => {
+                return Err(CliError::new(Code::Unsupported, "the cluster's key mode is unknown")
+                    .with_cause(
+                        "The cluster is TiKV, which does not record its kind of key. A command of \
+                         the wrong kind would misread or corrupt the data.",
+                    )
+                    .with_remedy("pass --raw or --txn, whichever the cluster's applications use"));
+            }
             (false, false) => client.cluster_state().await?.key_mode.unwrap_or(KeyMode::Raw),
-        })
+        };
+        self.check_cf(client, mode)?;
+        Ok(mode)
+    }
+
+    /// Rejects a column family that keys of the kind `mode` cannot use.
+    pub(super) fn check_cf(&self, client: &Client, mode: KeyMode) -> Result<(), CliError> {
+        if self.cf == Cf::Default {
+            return Ok(());
+        }
+        if client.is_tikv() {
+            return Err(unsupported_on_tikv("use another column family"));
+        }
+        if mode == KeyMode::Txn {
+            return Err(CliError::usage("cannot use --cf with transactional keys")
+                .with_cause("Only raw keys have column families.")
+                .with_remedy("omit --cf, or pass --raw"));
+        }
+        Ok(())
     }
 }
 
@@ -586,7 +622,7 @@ async fn wake_bare_server(global: &Global) {
 
 /// Executes a data command with the raw API and prints its result. Returns the number of pairs
 /// printed for a scan, and 1 for any other command.
-pub(super) async fn perform(
+async fn perform(
     op: &Op,
     raw: &RawClient,
     format: Format,
@@ -607,7 +643,11 @@ pub(super) async fn perform(
             Ok(1)
         }
         Op::DeleteRange { range } => {
-            raw.delete_range(range).await?;
+            raw.delete_range(range).await.map_err(|error| match error.code() {
+                // Every region rejects the request for these reasons.
+                Code::KeyModeConflict | Code::RoleMissing | Code::InvalidRequest => error.into(),
+                _ => CliError::from(error).at("the range may be partly deleted"),
+            })?;
             Ok(1)
         }
         Op::Ttl { key } => {

@@ -11,17 +11,18 @@ mod json;
 use std::{
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use backup::{KeySet, PairReader};
 use clap::{Args, ValueEnum};
 use client::Direction;
-use types::{ApiMode, Cf, Code, KeyMode, KeyRange};
+use types::{ApiMode, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
 use super::{
     CliError, Global,
     data::{self, Key, ScopeArgs, block_on, parse_key},
-    output::{self, count},
+    output::count,
 };
 
 pub(super) use import::{ImportArgs, import};
@@ -29,8 +30,7 @@ pub(super) use import::{ImportArgs, import};
 /// A file format for export and import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum TextFormat {
-    /// One JSON object per line, as printed by `tinykv scan -o json`. Import also accepts a JSON
-    /// array.
+    /// One JSON object per line. Import also accepts a JSON array.
     Jsonl,
     /// Comma-separated values with a header row, for spreadsheets.
     Csv,
@@ -99,14 +99,15 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
         let client = text.scope.connect(global).await?;
-        check_modes_are_known(global, &client, &text.scope).await?;
+        check_source(&client, &text.scope).await?;
         let key_set = key_set(&client, &text.scope).await?;
         let mode = if key_set == KeySet::Txn { KeyMode::Txn } else { KeyMode::Raw };
         if mode == KeyMode::Raw && text.scope.cf == Cf::Default {
             // Unlike the export's own RPC, this read fails in a transactional cluster.
             client.raw().scan_with(range.clone(), 1, Direction::Forward, true).await?;
         }
-        text.scope.hints(global, &client, mode).check_range(range.clone()).await;
+        text.scope.hints(&client, mode).check_range(range.clone()).await?;
+        let tikv_ts = if client.is_tikv() { Some(client.timestamp().await?) } else { None };
         let mut pairs = PairReader::new(&client, key_set, range).await?;
 
         let (out, pending): (Box<dyn Write>, _) = match text.file() {
@@ -138,6 +139,9 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
             Sink::Csv(out) => out.flush()?,
         }
         drop(out);
+        if let Some(ts) = tikv_ts {
+            check_not_collected(&client, ts).await?;
+        }
         if let Some(pending) = pending {
             pending.commit()?;
         }
@@ -150,24 +154,28 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
 
 /// Rejects an export from TiKV, unless `--txn` states the key mode. TiKV lacks the RPC for raw
 /// exports.
-async fn check_modes_are_known(
-    global: &Global,
-    client: &client::Client,
-    scope: &ScopeArgs,
-) -> Result<(), CliError> {
-    let error = match client.reported_state().await {
-        Ok(_) => return Ok(()),
-        Err(error) if error.code() == Code::Unsupported => error,
-        Err(error) => return Err(error.into()),
-    };
-    if !scope.txn || client.probe_api_mode().await? != ApiMode::V1 {
-        return Err(CliError::from(error)
-            .with_cause("From TiKV, only transactional keys in API mode v1 can be exported.")
-            .with_remedy("pass --txn for such keys, or use `tinykv copy`"));
+async fn check_source(client: &client::Client, scope: &ScopeArgs) -> Result<(), CliError> {
+    if client.is_tikv() && (!scope.txn || client.probe_api_mode().await? != ApiMode::V1) {
+        return Err(CliError::new(
+            Code::Unsupported,
+            "cannot export: the source is not a tinykv cluster",
+        )
+        .with_cause("From TiKV, only transactional keys in API mode v1 can be exported.")
+        .with_remedy("pass --txn for such keys, or use `tinykv copy`"));
     }
-
-    output::warn(global, "an export from TiKV can miss keys if it outlasts the GC life time");
     Ok(())
+}
+
+/// Fails if GC may have removed versions that were visible at `ts`. Unlike tinykv's stores, TiKV
+/// serves such a read without an error.
+async fn check_not_collected(client: &client::Client, ts: TimeStamp) -> Result<(), CliError> {
+    // PD reports the safe points in its response. The registration expires by itself.
+    if client.txn().set_service_safe_point("tinykv-export", ts, Duration::from_secs(1)).await? {
+        return Ok(());
+    }
+    Err(CliError::new(Code::BackupOutdated, "the GC safe point has passed the export's snapshot")
+        .with_cause("The export outlasted TiKV's GC life time, so keys may be missing.")
+        .with_remedy("raise the GC life time and export again, or use `tinykv copy`"))
 }
 
 fn open_error(path: &Path, error: &io::Error) -> CliError {

@@ -1,62 +1,92 @@
-//! Explains the results that come from using the wrong kind of key.
+//! Stops commands that would use the wrong kind of key, and explains the misses of the others.
+//!
+//! In API mode v2, a command that names no kind uses raw keys. It fails if it addresses a
+//! transactional key, so that it never reports a part of the data as the whole.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::Client;
+use client::{Client, Direction};
 use types::{Code, KeyMode, KeyRange};
 
-use super::{CliError, Global, data::Op, key_mode::note};
+use super::{CliError, data::Op, output::escape};
 
 /// The longest delay that a search of the etcd API may add to a command.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of key that a command has used.
 pub(super) struct Hints<'a> {
-    pub(super) global: &'a Global,
     pub(super) client: &'a Client,
     pub(super) mode: KeyMode,
-    /// Whether the user has chosen the mode, and so needs no note about the other one.
+    /// Whether the user has chosen the mode, and so means to omit the other kind.
     pub(super) is_deliberate: bool,
 }
 
 impl Hints<'_> {
-    /// Adds a hint to the result of `op`, or prints a note.
+    /// Fails if `op` must not run on this kind of key.
+    pub(super) async fn check_op(&self, op: &Op) -> Result<(), CliError> {
+        if self.client.is_tikv() && self.mode == KeyMode::Raw {
+            match op {
+                Op::DeleteRange { .. } => return Err(unsupported_on_tikv("delete a raw range")),
+                Op::Cas { .. } => return Err(unsupported_on_tikv("swap a raw key")),
+                Op::Ttl { .. } | Op::Put { ttl: Some(_), .. } => {
+                    return Err(unsupported_on_tikv("use a TTL"));
+                }
+                Op::Get { .. } | Op::Put { .. } | Op::Delete { .. } | Op::Scan { .. } => {}
+            }
+        }
+
+        match op {
+            // A read is checked only after a miss. A TTL implies a raw key.
+            Op::Get { .. }
+            | Op::Ttl { .. }
+            | Op::Put { ttl: Some(_), .. }
+            | Op::Cas { ttl: Some(_), .. } => Ok(()),
+            Op::Put { key, .. } | Op::Cas { key, .. } | Op::Delete { key } => {
+                self.check_range(KeyRange::point(key)).await
+            }
+            Op::Scan { range, .. } | Op::DeleteRange { range } => {
+                self.check_range(range.clone()).await
+            }
+        }
+    }
+
+    /// Fails if the command uses raw keys only by default, and `range` has a transactional key.
+    pub(super) async fn check_range(&self, range: KeyRange) -> Result<(), CliError> {
+        if self.is_deliberate || self.mode == KeyMode::Txn || !self.is_v2() {
+            return Ok(());
+        }
+
+        let snapshot = self.client.txn().snapshot(self.client.timestamp().await?);
+        let found = snapshot.scan_with(range, 1, Direction::Forward, true).await?;
+        let Some(pair) = found.first() else { return Ok(()) };
+        let message = format!("the command would miss the transactional key {}", escape(&pair.key));
+        Err(CliError::new(Code::KeyModeConflict, message)
+            .with_cause(
+                "In API mode v2, raw and transactional keys are separate, and a command works on \
+                 one kind.",
+            )
+            .with_remedy("use --txn or --raw, or \\txn or \\raw in the shell"))
+    }
+
+    /// Adds a hint to a failure of `op`.
     pub(super) async fn explain(
         &self,
         op: &Op,
         result: Result<usize, CliError>,
     ) -> Result<usize, CliError> {
-        match (op, result) {
-            (op, Err(error)) => Err(self.explain_error(op, error).await),
-            (Op::Scan { range, .. }, Ok(count @ 0)) | (Op::DeleteRange { range }, Ok(count)) => {
-                self.check_range(range.clone()).await;
-                Ok(count)
-            }
-            (Op::Delete { key }, Ok(count)) => {
-                self.check_range(KeyRange::point(key)).await;
-                Ok(count)
-            }
-            (_, Ok(count)) => Ok(count),
+        let Err(error) = result else { return result };
+        if let (Op::Get { key, .. }, Some(Code::KeyNotFound)) = (op, error.code()) {
+            self.check_range(KeyRange::point(key)).await?;
         }
+        Err(self.explain_error(op, error).await)
     }
 
-    /// Prints a note if `range` has only keys of the other kind.
-    pub(super) async fn check_range(&self, range: KeyRange) {
-        let mode = self.mode;
-        if !self.is_deliberate
-            && let Some(other) = self.client.missed_key_mode(mode, range).await
-        {
-            let remedy = remedy(other);
-            note(
-                self.global,
-                &format!("the range has no {mode} keys, but it has {other} keys; {remedy}"),
-            );
-        }
+    fn is_v2(&self) -> bool {
+        self.client.layout().keyspace().is_some()
     }
 
     async fn explain_error(&self, op: &Op, error: CliError) -> CliError {
-        let is_v2 = self.client.layout().keyspace().is_some();
         match (op, error.code()) {
             (Op::Get { key, .. } | Op::Ttl { key }, Some(Code::KeyNotFound))
             | (Op::Cas { key, .. }, Some(Code::CasMismatch)) => match self.find_key(key).await {
@@ -69,7 +99,7 @@ impl Hints<'_> {
             (
                 Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. },
                 Some(Code::Unsupported | Code::KeyModeConflict),
-            ) if !is_v2 => error
+            ) if !self.is_v2() => error
                 .with_cause("Only raw keys can expire, and only in API mode v1ttl or v2.")
                 .with_remedy(Code::TtlNotEnabled.entry().remedy),
             _ => error,
@@ -90,6 +120,13 @@ impl Hints<'_> {
         let remedy = "read it with etcdctl; the etcd API is only for metadata";
         exists.then(|| ("keys of the etcd API".to_owned(), remedy))
     }
+}
+
+/// Returns the error for an `action` that is unsafe on TiKV.
+pub(super) fn unsupported_on_tikv(action: &str) -> CliError {
+    CliError::new(Code::Unsupported, format!("cannot {action} on TiKV"))
+        .with_cause("On TiKV, the commands do only plain reads and writes of one kind of key.")
+        .with_remedy("use TiKV's own clients, or move the data with `tinykv copy`")
 }
 
 fn remedy(mode: KeyMode) -> &'static str {

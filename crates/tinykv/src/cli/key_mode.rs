@@ -63,7 +63,10 @@ impl PinNotice {
         client: &Client,
         scope: &ScopeArgs,
     ) -> Result<PinNotice, CliError> {
-        Ok(PinNotice { is_deliberate: scope.has_mode(), ..PinNotice::new(client).await? })
+        if client.is_tikv() {
+            return Ok(PinNotice::default());
+        }
+        Ok(PinNotice { is_deliberate: scope.raw || scope.txn, ..PinNotice::new(client).await? })
     }
 
     /// Like [`PinNotice::new`], for a command that pins only a mode that the user has chosen.

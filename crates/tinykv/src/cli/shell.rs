@@ -8,9 +8,9 @@
 //! Results go to stdout. The first error stops the script and determines the exit code. With
 //! `--keep-going`, the script continues, and still exits with the code of the first error.
 //!
-//! After `begin`, all data commands run in one transaction until `commit` or `rollback`. A
-//! transaction that is still open when the shell exits is rolled back. Outside a transaction, each
-//! command on transactional data commits automatically.
+//! After `begin`, all data commands run in one transaction until `commit` or `rollback`. Outside a
+//! transaction, each command on transactional data commits automatically. The shell fails if it
+//! exits with uncommitted writes, and a script cannot commit after one of its writes has failed.
 //!
 //! `shell/parse.rs` parses the commands. `data.rs` executes the data commands, for both the shell
 //! and the command line.
@@ -25,7 +25,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use client::{Client, RawClient, Transaction, TxnClient};
+use client::{Client, Transaction, TxnClient};
 use runtime::{Clock, real::RealClock};
 use rustyline::{
     Config, Context, Editor, Helper, completion::Completer, error::ReadlineError,
@@ -37,16 +37,21 @@ use self::parse::{Command, TxnKind};
 use super::{
     CliError, Exit, Format, Global,
     data::{self, Op, ScopeArgs},
+    key_hints::unsupported_on_tikv,
     key_mode::PinNotice,
     output::{self, count, escape},
     regions::{region_json, region_text},
     status, txn_data,
 };
 
+/// The default limit of a scan whose output goes to a terminal.
+const TERMINAL_SCAN_LIMIT: usize = 100;
+
 /// Arguments for `tinykv shell`.
 #[derive(Debug, Args)]
 pub(super) struct ShellArgs {
-    /// When running a script, continue after an error instead of exiting.
+    /// When running a script, continue after an error instead of exiting. A transaction with a
+    /// failed write is rolled back at its commit.
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
@@ -67,7 +72,6 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
 
     let is_interactive = io::stdin().is_terminal();
     let mut repl = Repl {
-        raw: client.raw().with_cf(args.scope.cf),
         txns: client.txn(),
         txn: None,
         client,
@@ -87,12 +91,28 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         repl.run_script(io::stdin().lock(), args.keep_going)
     };
 
+    let has_lost_writes = repl.txn.take().is_some_and(|open| open.has_writes);
+    let result = match result {
+        Ok(()) if has_lost_writes => Err(uncommitted_error()),
+        // With `--keep-going`, the first error has been reported, and determines the exit code.
+        Err(error) if has_lost_writes && error.code().is_none() => match error.exit() {
+            Exit::Interrupted => Err(error),
+            _ => Err(error.and(uncommitted_error())),
+        },
+        result => result,
+    };
+
     // An interrupted commit may also still hold locks.
-    repl.txn = None;
     result.and(repl.wait(async {
         repl.txns.idle().await;
         Ok(())
     }))
+}
+
+fn uncommitted_error() -> CliError {
+    CliError::usage("the shell ended inside a transaction, so its writes were rolled back")
+        .with_cause("A transaction stores its writes only when it commits.")
+        .with_remedy("end the transaction with commit or rollback")
 }
 
 /// Whether the shell should read another line or exit.
@@ -102,12 +122,18 @@ enum Next {
     Quit,
 }
 
+/// The transaction between `begin` and its end.
+struct OpenTxn {
+    txn: Transaction,
+    has_writes: bool,
+    /// The first line of a script whose write has failed.
+    failed_line: Option<usize>,
+}
+
 struct Repl {
     client: Client,
-    raw: RawClient,
     txns: TxnClient,
-    /// The open transaction, if any.
-    txn: Option<Transaction>,
+    txn: Option<OpenTxn>,
     runtime: tokio::runtime::Runtime,
     global: Global,
     pin_notice: PinNotice,
@@ -160,7 +186,7 @@ impl Repl {
                     eprintln!("interrupted; an in-flight write may still be applied")
                 }
                 Err(error) => {
-                    error.report(&self.global);
+                    let _ = error.report(&self.global);
                 }
             }
         }
@@ -174,19 +200,39 @@ impl Repl {
     /// Executes a script line by line.
     fn run_script(&mut self, script: impl io::BufRead, keep_going: bool) -> Result<(), CliError> {
         let mut first_exit = None;
-        for (number, line) in script.lines().enumerate() {
-            let error = match self.execute(&line?) {
+        let mut is_output_closed = false;
+        for (number, line) in (1..).zip(script.lines()) {
+            let line = line?;
+            let line = line.trim_start_matches('\u{feff}');
+            let at = format!("line {number}");
+            if is_output_closed && !matches!(parse::parse(line), Ok(None | Some(Command::Quit))) {
+                return Err(CliError::new(Code::DiskIo, "the rest of the script did not run")
+                    .with_cause("The reader of standard output has closed the pipe.")
+                    .with_remedy("read all output, or redirect it to a file")
+                    .at(&at));
+            }
+
+            let error = match self.execute(line) {
                 Ok(Next::Line) => continue,
                 Ok(Next::Quit) => break,
-                Err(error) => error.at(&format!("line {}", number + 1)),
+                Err(error) if error.exit() == Exit::Ok => {
+                    is_output_closed = true;
+                    continue;
+                }
+                Err(error) => error.at(&at),
             };
 
-            // An error without a code means that the user pressed Ctrl-C or that stdout was closed.
-            // Stop the script in these cases, even with `--keep-going`.
-            if !keep_going || error.code().is_none() {
+            // After a failed `begin`, each of the following writes would commit by itself.
+            let has_no_txn = self.txn.is_none() && parse::is_begin(line);
+            if !keep_going || has_no_txn || error.exit() == Exit::Interrupted {
                 return Err(error);
             }
-            error.report(&self.global);
+            if let Some(open) = &mut self.txn
+                && parse::is_write(line)
+            {
+                open.failed_line.get_or_insert(number);
+            }
+            let _ = error.report(&self.global);
             first_exit.get_or_insert(error.exit());
         }
         first_exit.map_or(Ok(()), |exit| Err(CliError::silent(exit)))
@@ -209,12 +255,20 @@ impl Repl {
                 self.timing_enabled = enabled.unwrap_or(!self.timing_enabled);
                 self.note(if self.timing_enabled { "timing is on" } else { "timing is off" });
             }
-            Some(Command::Raw) => self.mode = KeyMode::Raw,
-            Some(Command::Txn) => self.mode = KeyMode::Txn,
+            Some(Command::Raw) => self.switch_mode(KeyMode::Raw)?,
+            Some(Command::Txn) => self.switch_mode(KeyMode::Txn)?,
             Some(Command::Begin(kind)) => self.begin(kind)?,
             Some(Command::Commit) => self.commit()?,
             Some(Command::Rollback) => self.rollback()?,
-            Some(Command::Data(op)) => self.perform(&op)?,
+            Some(Command::Data(mut op)) => {
+                if let Op::Scan { limit: limit @ None, .. } = &mut op
+                    && self.is_interactive
+                    && io::stdout().is_terminal()
+                {
+                    *limit = Some(TERMINAL_SCAN_LIMIT);
+                }
+                self.perform(&op)?
+            }
             Some(Command::Status) => {
                 let status = self.wait(status::gather(&self.global, &self.client))?;
                 let text = match format {
@@ -230,28 +284,60 @@ impl Repl {
         Ok(Next::Line)
     }
 
+    fn switch_mode(&mut self, mode: KeyMode) -> Result<(), CliError> {
+        if mode == KeyMode::Raw && self.txn.is_some() {
+            return Err(CliError::usage("cannot use raw keys in a transaction")
+                .with_cause("All commands of a transaction use transactional keys.")
+                .with_remedy("end the transaction with commit or rollback first"));
+        }
+        self.check_mode(mode)?;
+        self.mode = mode;
+        self.scope.raw = mode == KeyMode::Raw;
+        self.scope.txn = mode == KeyMode::Txn;
+        Ok(())
+    }
+
+    /// Fails if the session must not use keys of the kind `mode`.
+    fn check_mode(&self, mode: KeyMode) -> Result<(), CliError> {
+        // TiKV has no guard against mixing the two kinds.
+        if self.client.is_tikv() && mode != self.mode {
+            return Err(unsupported_on_tikv("switch between raw and transactional keys"));
+        }
+        self.scope.check_cf(&self.client, mode)
+    }
+
     fn begin(&mut self, kind: TxnKind) -> Result<(), CliError> {
         if self.txn.is_some() {
             return Err(CliError::usage("a transaction is already in progress")
                 .with_cause("The shell supports only one open transaction at a time.")
                 .with_remedy("end the transaction with commit or rollback first"));
         }
+        self.check_mode(KeyMode::Txn)?;
         let txn = self.wait(async {
             Ok(match kind {
-                TxnKind::Optimistic => self.txns.begin().await?,
+                TxnKind::Optimistic => self.txns.begin_optimistic().await?,
                 TxnKind::Pessimistic => self.txns.begin_pessimistic().await?,
-                TxnKind::Serializable => self.txns.begin_serializable().await?,
+                TxnKind::Serializable => self.txns.begin().await?,
             })
         })?;
         if self.is_interactive {
             self.note(&format!("started transaction {}", txn.start_ts()));
         }
-        self.txn = Some(txn);
+        self.txn = Some(OpenTxn { txn, has_writes: false, failed_line: None });
         Ok(())
     }
 
     /// Commits the open transaction. The transaction is closed even if the commit fails.
     fn commit(&mut self) -> Result<(), CliError> {
+        if let Some(line) = self.txn.as_ref().and_then(|open| open.failed_line) {
+            self.rollback()?;
+            let message =
+                format!("the transaction was rolled back, because its write on line {line} failed");
+            return Err(CliError::new(Code::TxnAborted, message)
+                .with_cause("A script commits either all writes of a transaction or none.")
+                .with_remedy("fix the first error, and run the transaction again"));
+        }
+
         let txn = self.take_txn("commit")?;
         let commit_ts = self.wait(async { Ok(txn_data::commit(txn, &self.txns).await?) });
         self.follow_pin()?;
@@ -276,7 +362,7 @@ impl Repl {
     }
 
     fn take_txn(&mut self, command: &str) -> Result<Transaction, CliError> {
-        self.txn.take().ok_or_else(|| {
+        self.txn.take().map(|open| open.txn).ok_or_else(|| {
             CliError::usage(format!("cannot {command}: no transaction is in progress"))
                 .with_cause("No transaction was started, or it has already ended.")
                 .with_remedy("start a transaction with begin")
@@ -288,19 +374,15 @@ impl Repl {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let format = self.global.output;
 
-        let mut txn = self.txn.take();
-        let mode = if txn.is_some() { KeyMode::Txn } else { self.mode };
-        let result = self.wait(async {
-            let result = match (&mut txn, mode) {
-                (Some(txn), _) => txn_data::perform(op, txn, format, &mut out).await,
-                (None, KeyMode::Raw) => data::perform(op, &self.raw, format, &mut out).await,
-                (None, KeyMode::Txn) => {
-                    txn_data::perform_autocommit(op, &self.txns, format, &mut out).await
-                }
-            };
-            self.scope.hints(&self.global, &self.client, mode).explain(op, result).await
-        });
-        self.txn = txn;
+        let Repl { client, scope, mode, txn, runtime, .. } = self;
+        let result = match txn {
+            Some(open) => data::run_on(runtime, async {
+                let result = txn_data::perform(op, &mut open.txn, format, &mut out).await;
+                open.has_writes |= op.is_write() && result.is_ok();
+                scope.hints(client, KeyMode::Txn).explain(op, result).await
+            }),
+            None => data::run_on(runtime, scope.autocommit(client, *mode, op, format, &mut out)),
+        };
         if op.is_write() {
             self.follow_pin()?;
         }
@@ -422,7 +504,7 @@ fn complete(line: &str) -> (usize, Vec<String>) {
         None => &parse::WORDS,
         Some(("\\out", _)) => &["table", "json", "plain"],
         Some(("\\time", _)) => &["on", "off"],
-        Some(("begin", _)) => &["pessimistic", "serializable"],
+        Some(("begin", _)) => &["optimistic", "pessimistic", "serializable"],
         Some(("scan", _)) => &["limit", "prefix", "reverse", "keys"],
         Some(_) => &[],
     };

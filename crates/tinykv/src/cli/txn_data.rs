@@ -4,19 +4,16 @@
 use std::io::Write;
 
 use client::{Direction, Error, Kind, Transaction, TxnClient};
-use types::{Bytes, Code, limits};
+use types::{Bytes, Code, KeyRange, key::successor, limits};
 
 use super::{
     CliError, Format,
     data::{self, Op},
+    output::count,
 };
 
-/// A conflict usually changes the value, so the second attempt of a compare-and-swap ends with a
-/// mismatch.
-const SWAP_ATTEMPTS_MAX: u32 = 10;
-
 /// Executes a data command in `txn` and prints its result. Returns the number of keys read or
-/// written. A range deletion deletes at most one scan page of keys.
+/// written.
 ///
 /// # Errors
 /// Returns an error if the transaction fails. Returns `Unsupported` for TTL commands, because they
@@ -41,14 +38,7 @@ pub(super) async fn perform(
             txn.delete(key).await?;
             Ok(1)
         }
-        Op::DeleteRange { range } => {
-            let page = limits::CLIENT_SCAN_PAGE;
-            let found = txn.scan_with(range, page, Direction::Forward, true).await?;
-            for pair in &found {
-                txn.delete(pair.key.clone()).await?;
-            }
-            Ok(found.len())
-        }
+        Op::DeleteRange { range } => Ok(txn.delete_range(range).await?),
         Op::Scan { range, limit, direction, keys_only } => {
             let scanner = txn.scanner(data::scan_options(range, limit, direction, keys_only));
             data::print_scan(scanner, keys_only, format, out).await
@@ -57,13 +47,16 @@ pub(super) async fn perform(
             Err(raw_only("transactional keys do not support a TTL"))
         }
         Op::Cas { key, expected, new, ttl: None } => {
-            let previous = swap(txn, &key, &expected, &new).await?;
+            // A pessimistic transaction must compare the latest value, not that of its snapshot.
+            let previous = txn.get_for_update(key.clone()).await?;
+            let previous = swap(txn, &key, previous, &expected, &new).await?;
             data::report_swap(out, format, &key, previous == expected, previous.as_deref())
         }
     }
 }
 
-/// Executes a data command in a new transaction, and commits the transaction.
+/// Executes a data command in a new transaction. A write is repeated after each conflict, until
+/// the client's timeout.
 ///
 /// # Errors
 /// Returns an error if [`perform`] or the commit fails.
@@ -73,33 +66,51 @@ pub(super) async fn perform_autocommit(
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
-    if let Op::Cas { key, expected, new, ttl: None } = op {
-        let previous = commit_swap(txns, key, expected, new).await?;
-        return data::report_swap(out, format, key, previous == *expected, previous.as_deref());
-    }
-
-    let mut total = 0;
-    loop {
-        let mut txn = txns.begin().await?;
-        let pairs = perform(op, &mut txn, format, out).await?;
-        commit(txn, txns).await?;
-        total += pairs;
-        // Transactions have a size limit, so a large range deletion uses one transaction per scan
-        // page.
-        if !matches!(op, Op::DeleteRange { .. }) || pairs < limits::CLIENT_SCAN_PAGE {
-            return Ok(total);
+    let result = async {
+        match op {
+            Op::Put { key, value, ttl: None } => {
+                txns.transaction(async |txn| txn.put(key.clone(), value.clone()).await).await?;
+                Ok(1)
+            }
+            Op::Delete { key } => {
+                txns.transaction(async |txn| txn.delete(key.clone()).await).await?;
+                Ok(1)
+            }
+            Op::Cas { key, expected, new, ttl: None } => {
+                let previous = txns
+                    .transaction(async |txn| {
+                        let previous = txn.get(key.clone()).await?;
+                        swap(txn, key, previous, expected, new).await
+                    })
+                    .await?;
+                data::report_swap(out, format, key, previous == *expected, previous.as_deref())
+            }
+            Op::DeleteRange { range } => {
+                let mut deleted = 0;
+                match delete_range(txns, range.clone(), &mut deleted).await {
+                    Ok(()) => Ok(deleted),
+                    Err(error) if deleted == 0 => Err(error.into()),
+                    Err(error) => Err(CliError::from(error)
+                        .at(&format!("stopped after deleting {}", count(deleted, "key")))),
+                }
+            }
+            // The remaining commands write nothing, and a snapshot needs no validation.
+            _ => perform(op, &mut txns.begin_optimistic().await?, format, out).await,
         }
     }
+    .await;
+    txns.idle().await;
+    result
 }
 
-/// Sets `key` to `new` if its value is `expected`. Returns the previous value.
+/// Sets `key` to `new` if its `previous` value is the expected one. Returns `previous`.
 async fn swap(
     txn: &mut Transaction,
     key: &Bytes,
+    previous: Option<Bytes>,
     expected: &Option<Bytes>,
     new: &Bytes,
 ) -> Result<Option<Bytes>, Error> {
-    let previous = txn.get(key.clone()).await?;
     if previous == *expected {
         txn.put(key.clone(), new.clone()).await?;
     } else {
@@ -108,23 +119,49 @@ async fn swap(
     Ok(previous)
 }
 
-/// Runs [`swap`] in a new transaction. After a conflict, a new transaction compares again.
-async fn commit_swap(
+/// Deletes the keys that `range` has at the start, in batches, and counts them in `deleted`.
+async fn delete_range(
     txns: &TxnClient,
-    key: &Bytes,
-    expected: &Option<Bytes>,
-    new: &Bytes,
-) -> Result<Option<Bytes>, Error> {
-    let mut attempts = 1;
+    mut range: KeyRange,
+    deleted: &mut usize,
+) -> Result<(), Error> {
+    let snapshot = txns.snapshot(txns.timestamp().await?);
     loop {
-        let mut txn = txns.begin().await?;
-        let previous = swap(&mut txn, key, expected, new).await?;
-        match commit(txn, txns).await {
-            Err(error) if error.kind() == Kind::Conflict && attempts < SWAP_ATTEMPTS_MAX => {
-                attempts += 1;
+        let limit = limits::CLIENT_SCAN_PAGE;
+        let page = snapshot.scan_with(range.clone(), limit, Direction::Forward, true).await?;
+        let Some(last) = page.last() else { return Ok(()) };
+
+        // A large batch can lose every race against a busy key, so a conflict halves the batch.
+        let mut batches = vec![&page[..]];
+        while let Some(batch) = batches.pop() {
+            let delete = async |txn: &mut Transaction| {
+                for pair in batch {
+                    txn.delete(pair.key.clone()).await?;
+                }
+                Ok(())
+            };
+            let result = if batch.len() == 1 {
+                txns.transaction(delete).await
+            } else {
+                let mut txn = txns.begin().await?;
+                delete(&mut txn).await?;
+                commit(txn, txns).await.map(drop)
+            };
+
+            match result {
+                Ok(()) => *deleted += batch.len(),
+                Err(error) if error.kind() == Kind::Conflict && batch.len() > 1 => {
+                    let (first, second) = batch.split_at(batch.len() / 2);
+                    batches.extend([second, first]);
+                }
+                Err(error) => return Err(error),
             }
-            committed => return committed.map(|_| previous),
         }
+
+        if page.len() < limit {
+            return Ok(());
+        }
+        range.start = successor(&last.key);
     }
 }
 

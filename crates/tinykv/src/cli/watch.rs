@@ -7,23 +7,28 @@ use std::{
     io::{self, Write as _},
     iter,
     os::fd::AsFd as _,
+    time::Duration,
 };
 
 use clap::Args;
 use client::{ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart};
 use serde_json::{Map, Value};
-use tokio::{io::Interest, net::unix::pipe};
-use types::KeyMode;
+use tokio::{io::Interest, net::unix::pipe, time::sleep};
+use types::{Code, KeyMode, KeyRange};
 
 use super::{
     CliError, Exit, Format, Global,
     data::{self, Key, ScopeArgs, escape_value, parse_key},
+    key_hints::Hints,
     key_mode::note,
     output::{self, escape, json_bytes},
 };
 
 /// The size at which a batch of lines is written. It is the capacity of a pipe.
 const BATCH_BYTES: usize = 64 << 10;
+
+/// How often a watch that uses raw keys only by default checks for transactional keys.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments for `tinykv watch`.
 #[derive(Debug, Args)]
@@ -113,11 +118,10 @@ impl Printer<'_> {
     async fn follow(&mut self) -> Result<(), CliError> {
         let client = self.args.scope.connect(self.global).await?;
         let mut watch = client.watch(self.args.options()).await.map_err(explain)?;
+        let range = self.args.options().range;
+        let hints = self.args.scope.hints(&client, watch.key_mode().unwrap_or(KeyMode::Raw));
+        hints.check_range(range.clone()).await?;
         self.checkpoint = Some(watch.token());
-        if let Some(mode) = watch.key_mode() {
-            let hints = self.args.scope.hints(self.global, &client, mode);
-            hints.check_range(self.args.options().range).await;
-        }
 
         if self.global.output == Format::Table && !self.args.once {
             let keys = match watch.key_mode() {
@@ -128,9 +132,16 @@ impl Printer<'_> {
             note(self.global, &format!("watching {keys}; press Ctrl-C to stop"));
         }
 
+        tokio::select! {
+            result = self.print_all(&mut watch) => result,
+            error = until_keys_are_missed(&hints, range) => Err(error),
+        }
+    }
+
+    async fn print_all(&mut self, watch: &mut Watch) -> Result<(), CliError> {
         loop {
             match watch.next().await {
-                Ok(Some(event)) => self.print(event, &mut watch).await?,
+                Ok(Some(event)) => self.print(event, watch).await?,
                 Ok(None) => return Ok(()),
                 Err(error) if error.is_retryable() && !self.args.once => {
                     output::warn(self.global, &format!("{error}; retrying"));
@@ -206,6 +217,19 @@ fn to_json(event: &WatchEvent) -> Option<Value> {
     object.insert("event".to_owned(), name.into());
     object.extend(ts.map(|ts| ("ts".to_owned(), ts.to_string().into())));
     Some(object.into())
+}
+
+/// Waits until `range` has a key of the other kind, which the watch would miss.
+async fn until_keys_are_missed(hints: &Hints<'_>, range: KeyRange) -> CliError {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        // The watch itself reports an outage.
+        if let Err(error) = hints.check_range(range.clone()).await
+            && error.code() == Some(Code::KeyModeConflict)
+        {
+            return error;
+        }
+    }
 }
 
 /// Waits until the reader closes the pipe, so that an idle `tinykv watch | head` ends.

@@ -59,14 +59,17 @@ async fn keyspaces_are_restored_by_name() {
     let (code, _, stderr) = run(&target, &["restore", dir, "--overwrite", "--yes"], b"");
     assert!(code == Some(0) && stderr.contains("left unchanged: other"), "{stderr}");
     for name in ["payroll", "shop", "other"] {
-        assert_eq!(scan(&target, &["--keyspace", name]), format!("raw\t{name}\n"));
+        assert_eq!(scan(&target, &["--raw", "--keyspace", name]), format!("raw\t{name}\n"));
     }
     assert_eq!(tinykv(&target, &["get", "txn", "--txn", "--keyspace", "payroll"]), "payroll\n");
 
-    let export = tinykv(&target, &["export", "--keyspace", "shop"]);
-    assert_eq!(run(&target, &["import", "--keyspace", "other"], export.as_bytes()).0, Some(0));
+    let export = tinykv(&target, &["export", "--raw", "--keyspace", "shop"]);
+    assert_eq!(
+        run(&target, &["import", "--raw", "--keyspace", "other"], export.as_bytes()).0,
+        Some(0)
+    );
     tinykv(&target, &["delete", "raw", "--keyspace", "shop"]);
-    assert_eq!(scan(&target, &["--keyspace", "shop"]), "");
+    assert_eq!(scan(&target, &["--raw", "--keyspace", "shop"]), "");
     assert_eq!(scan(&target, &["--keyspace", "other"]), "raw\tshop\n");
 
     let (v1, _) = cluster(ApiMode::V1).await;
@@ -94,7 +97,7 @@ async fn partial_backup_restores_default_keyspace_with_warning() {
     let args = ["restore", dir.path().to_str().unwrap(), "--overwrite", "--yes"];
     let (code, _, stderr) = run(&target, &args, b"");
     assert!(code == Some(0) && stderr.contains("only the keyspace DEFAULT"), "{stderr}");
-    assert_eq!(scan(&target, &[]), "a\t1\n");
+    assert_eq!(scan(&target, &["--raw"]), "a\t1\n");
     assert_eq!(scan(&target, &["--txn", "--keys-only"]), "x\n");
     assert_eq!(scan(&target, &["--keyspace", "shop"]), "kept\t1\n");
 }

@@ -1,7 +1,10 @@
 //! Tests the data commands, the shell and the admin commands against an embedded cluster.
 #![cfg(feature = "cli")]
 
-use std::path::Path;
+mod conflicts;
+mod shell;
+
+use std::{path::Path, process::Command};
 
 use eventually::eventually_blocking;
 use testkit::command::{command, run_with_input};
@@ -9,7 +12,7 @@ use tinykv::{ApiMode, Cluster};
 
 struct Fixture {
     cluster: Cluster,
-    _runtime: tokio::runtime::Runtime,
+    runtime: tokio::runtime::Runtime,
 }
 
 /// The exit code and output of a command.
@@ -23,13 +26,24 @@ impl Fixture {
     fn start(api: ApiMode) -> Fixture {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let cluster = runtime.block_on(Cluster::builder().api(api).start()).unwrap();
-        Fixture { cluster, _runtime: runtime }
+        Fixture { cluster, runtime }
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."));
+        command.args(args).env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","));
+        command
+    }
+
+    /// Writes `count` transactional keys, starting with `k0000`.
+    fn import_txn(&self, count: usize) {
+        let rows: String = (0..count).map(|n| format!("k{n:04},{n}\n")).collect();
+        let result = self.run_with(format!("key,value\n{rows}").as_bytes(), &["import", "--txn"]);
+        assert_eq!(result.code, Some(0), "{}", result.stderr);
     }
 
     fn run_with(&self, stdin: &[u8], args: &[&str]) -> CommandOutput {
-        let mut command = command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."));
-        command.args(args).env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","));
-        let output = run_with_input(&mut command, stdin);
+        let output = run_with_input(&mut self.command(args), stdin);
         CommandOutput {
             code: output.status.code(),
             stdout: output.stdout,
@@ -114,7 +128,7 @@ fn failed_cas_exits_with_code_6() {
 fn paged_scan_returns_all_keys() {
     let fixture = Fixture::start(ApiMode::V2);
     let script: String = (0..2500).map(|i| format!("put k{i:04} {i}\n")).collect();
-    let result = fixture.run_with(script.as_bytes(), &["shell"]);
+    let result = fixture.run_with(script.as_bytes(), &["shell", "--raw"]);
     assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""));
     let forward = fixture.ok(&["scan", "-o", "plain"]);
     let expected: String = (0..2500).map(|i| format!("k{i:04}\t{i}\n")).collect();
@@ -282,6 +296,7 @@ fn shell_supports_transactions() {
     // The script pinned the cluster's key mode to transactional, so commands no longer need
     // `--txn`.
     assert_eq!(fixture.ok(&["get", "c"]), "3\n");
+    assert_eq!(fixture.run(&["get", "c", "--cf", "write"]).code, Some(2));
     fixture.ok(&["put", "d", "4"]);
     assert_eq!(fixture.ok(&["get", "d", "--txn"]), "4\n");
     fixture.ok(&["cas", "d", "4", "5"]);

@@ -102,7 +102,7 @@ async fn copy_keeps_ttls_and_column_families_and_matches_keyspaces_by_name() {
     let raw = to.with_keyspace("shop").await.unwrap().raw();
     assert!(matches!(raw.ttl("k").await.unwrap(), TimeToLive::Seconds(4000..=5010)));
 
-    tinykv(&source, &["put", "k", "raw", "--keyspace", "shop"]);
+    tinykv(&source, &["put", "k", "raw", "--keyspace", "shop", "--raw"]);
     copy(&source, &target, "--keyspace shop --raw", 0, "1 written");
     assert_eq!(raw.ttl("k").await.unwrap(), TimeToLive::Forever);
     copy(&source, &start(ApiMode::V1).await, "--txn", 7, "no keyspace for key");

@@ -227,13 +227,6 @@ fn missed_read_names_the_api_that_has_the_key() {
     });
 
     for (script, hint) in [
-        ("! tinykv get a", "use --txn"),
-        ("tinykv scan --prefix a", "use --txn"),
-        ("tinykv export --prefix a", "use --txn"),
-        ("tinykv delete a", "use --txn"),
-        ("tinykv delete --prefix a --yes", "use --txn"),
-        ("tinykv watch --prefix a --once", "use --txn"),
-        ("! echo get a | tinykv shell", "use --txn"),
         ("! tinykv get --txn b", "use --raw"),
         ("! tinykv get c", "etcdctl"),
         ("! tinykv get d", "never written"),
@@ -241,6 +234,50 @@ fn missed_read_names_the_api_that_has_the_key() {
         // A command omits the hint if its search is slow.
         eventually_blocking(script, || fixture.run(script), |text| text.contains(hint));
     }
+}
+
+#[test]
+fn command_without_a_kind_fails_rather_than_miss_a_transactional_key() {
+    let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
+    fixture.run("tinykv put --txn a/1 txn; tinykv put a/2 raw; tinykv export --raw raw.jsonl");
+    for command in [
+        "tinykv get a/1",
+        "tinykv put a/1 raw",
+        "tinykv cas --absent a/1 raw",
+        "tinykv delete a/1",
+        "tinykv get --prefix a/",
+        "tinykv scan --limit 1",
+        "tinykv count",
+        "tinykv export raw.jsonl",
+        "tinykv import raw.jsonl",
+        "tinykv delete --prefix a/ --yes",
+        "tinykv delete-range a b --yes",
+        "tinykv watch a/ --once",
+        "echo scan | tinykv shell",
+        r"printf 'begin\nput b 1\ncommit\nget b\n' | tinykv shell",
+    ] {
+        let text = fixture.run(&format!("{command} || echo exit $?"));
+        assert!(text.starts_with("error[TK4101]"), "{command}: {text}");
+        assert!(text.contains("use --txn or --raw") && text.ends_with("exit 7\n"), "{text}");
+    }
+
+    for (script, output) in [
+        ("wc -l < raw.jsonl", "1\n"),
+        ("tinykv scan --raw -o plain", "a/2\traw\n"),
+        ("tinykv scan --txn -o plain", "a/1\ttxn\nb\t1\n"),
+        ("tinykv count --prefix a/2", "1\n"),
+        (r"printf '%s\n' '\raw' 'scan keys' | tinykv shell -o plain", "a/2\n"),
+        ("tinykv put a/1 cached --ttl 1h; tinykv get a/1", "cached\n"),
+    ] {
+        assert_eq!(fixture.run(script), output, "{script}");
+    }
+}
+
+#[test]
+fn watch_without_a_kind_fails_once_it_misses_a_transactional_key() {
+    let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
+    let script = "tinykv watch a/ 2>&1 | { read started; tinykv put --txn a/1 1; cat; }";
+    fixture.expect(script, "would miss the transactional key a/1");
 }
 
 #[test]

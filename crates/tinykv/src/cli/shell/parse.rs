@@ -62,7 +62,7 @@ pub(super) const HELP: &str = r#"get KEY                            print the va
 put KEY VALUE [ttl 10s]            set the value of a key
 delete KEY                         delete a key
 scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
-                                   list keys in order (default limit: 100)
+                                   list keys in order (on a terminal, 100 by default)
 cas KEY EXPECTED NEW [ttl 10s]     set a key only if its value is EXPECTED
 cas absent KEY NEW [ttl 10s]       set a key only if it does not exist
 ttl KEY                            print the remaining time to live of a key
@@ -70,7 +70,7 @@ ttl KEY                            print the remaining time to live of a key
 \status                            show the health of the cluster
 \time [on|off]                     show how long each command takes
 \out table|json|plain              set the output format
-begin [pessimistic|serializable]   begin a transaction
+begin [optimistic|pessimistic]     begin a transaction (by default, a serializable one)
 commit  rollback                   commit or roll back the transaction
 \raw  \txn                         switch to the raw or the transactional API
 \help  \?                          show this help
@@ -87,9 +87,6 @@ pub(super) enum TxnKind {
     Pessimistic,
     Serializable,
 }
-
-/// The default limit on the number of pairs that a scan prints.
-pub(super) const SCAN_LIMIT: usize = 100;
 
 /// Parses a line. Returns `None` for a blank line or a comment (`# …`).
 ///
@@ -128,9 +125,9 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         }
         "scan" => Command::Data(scan(&mut words)?),
         "begin" => Command::Begin(match words.bare().as_deref() {
-            None | Some("optimistic") => TxnKind::Optimistic,
+            None | Some("serializable") => TxnKind::Serializable,
+            Some("optimistic") => TxnKind::Optimistic,
             Some("pessimistic") => TxnKind::Pessimistic,
-            Some("serializable") => TxnKind::Serializable,
             Some(other) => {
                 return Err(format!(
                     "invalid argument \"{other}\": begin takes optimistic, pessimistic or \
@@ -171,20 +168,37 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     }
 }
 
+/// Returns whether `line` starts with a command that writes, even if its arguments are invalid.
+pub(super) fn is_write(line: &str) -> bool {
+    matches!(command_name(line).as_str(), "put" | "set" | "delete" | "del" | "cas")
+}
+
+/// Returns whether `line` starts with `begin`, even if the rest is invalid.
+pub(super) fn is_begin(line: &str) -> bool {
+    command_name(line) == "begin"
+}
+
+fn command_name(line: &str) -> String {
+    line.trim_start()
+        .chars()
+        .take_while(char::is_ascii_alphabetic)
+        .collect::<String>()
+        .to_lowercase()
+}
+
 fn scan(words: &mut Words) -> Result<Op, String> {
     let usage = "scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]";
     let mut bounds = Vec::new();
     let mut prefix = None;
-    let mut limit = SCAN_LIMIT;
+    let mut limit = None;
     let mut direction = Direction::Forward;
     let mut keys_only = false;
 
     while !words.0.is_empty() {
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
-            limit = number
-                .parse()
-                .map_err(|_| format!("invalid limit \"{number}\": expected a number"))?;
+            let invalid = |_| format!("invalid limit \"{number}\": expected a number");
+            limit = Some(number.parse().map_err(invalid)?);
         } else if words.take_option("prefix") {
             prefix = Some(words.key("prefix KEY")?);
         } else if words.take_option("reverse") {
@@ -206,7 +220,7 @@ fn scan(words: &mut Words) -> Result<Op, String> {
             KeyRange { start: start.unwrap_or_default(), end: bounds.next().unwrap_or_default() }
         }
     };
-    Ok(Op::Scan { range, limit: Some(limit), direction, keys_only })
+    Ok(Op::Scan { range, limit, direction, keys_only })
 }
 
 /// A token of a command line.
@@ -387,7 +401,8 @@ mod tests {
         assert_eq!(parse("\\time"), Ok(Some(Command::Time(None))));
         assert_eq!(parse("\\time off"), Ok(Some(Command::Time(Some(false)))));
         assert_eq!(parse("\\out json"), Ok(Some(Command::Out(Format::Json))));
-        assert_eq!(parse("begin"), Ok(Some(Command::Begin(TxnKind::Optimistic))));
+        assert_eq!(parse("begin"), Ok(Some(Command::Begin(TxnKind::Serializable))));
+        assert_eq!(parse("begin optimistic"), Ok(Some(Command::Begin(TxnKind::Optimistic))));
         assert_eq!(parse("begin pessimistic"), Ok(Some(Command::Begin(TxnKind::Pessimistic))));
         assert_eq!(parse("commit"), Ok(Some(Command::Commit)));
         assert_eq!(parse("\\q"), Ok(Some(Command::Quit)));
@@ -407,21 +422,21 @@ mod tests {
     fn scan_accepts_options_in_any_order() {
         let op = |start, end, limit, direction, keys_only| Op::Scan {
             range: KeyRange::new(start, end),
-            limit: Some(limit),
+            limit,
             direction,
             keys_only,
         };
-        assert_eq!(data("scan"), op("", "", SCAN_LIMIT, Direction::Forward, false));
-        assert_eq!(data("scan user/ limit 3"), op("user/", "", 3, Direction::Forward, false));
+        assert_eq!(data("scan"), op("", "", None, Direction::Forward, false));
+        assert_eq!(data("scan user/ limit 3"), op("user/", "", Some(3), Direction::Forward, false));
         assert_eq!(
             data("scan --reverse a z --limit 3 keys"),
-            op("a", "z", 3, Direction::Reverse, true)
+            op("a", "z", Some(3), Direction::Reverse, true)
         );
         assert_eq!(
             data("scan prefix user/"),
-            op("user/", "user0", SCAN_LIMIT, Direction::Forward, false)
+            op("user/", "user0", None, Direction::Forward, false)
         );
-        assert_eq!(data("scan \"limit\""), op("limit", "", SCAN_LIMIT, Direction::Forward, false));
+        assert_eq!(data("scan \"limit\""), op("limit", "", None, Direction::Forward, false));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Copies through a relay that gives a tinykv cluster the quirks of released TiKV and PD versions.
 
+mod data_commands;
+
 use std::{io::Read as _, sync::Arc, time::Duration};
 
 use backup::{Progress, copy::Options};
@@ -32,6 +34,10 @@ struct Relay {
     keyspaces: Vec<keyspacepb::KeyspaceMeta>,
     tso_ahead_ms: i64,
     keyspace_safe_point: Mutex<u64>,
+    /// Replaces the cluster's GC safe point.
+    safe_point: Mutex<Option<u64>>,
+    /// The method whose next request is executed, but gets no response.
+    lost_response: Mutex<Option<&'static str>>,
     /// The TTLs of all updates to the service safe points of keyspaces.
     ttls: Mutex<Vec<i64>>,
 }
@@ -60,6 +66,7 @@ impl Relay {
         address: String,
     ) -> Result<Response<Body>, StdError> {
         let path = request.uri().path().to_owned();
+        let safe_point = *self.safe_point.lock();
         let response = match path.rsplit('/').next().unwrap() {
             method
                 if path.contains("tinykv")
@@ -88,8 +95,14 @@ impl Relay {
                 let safe_point = *self.keyspace_safe_point.lock();
                 frame(&pdpb::GetGcSafePointV2Response { header: None, safe_point })
             }
+            "GetGCSafePoint" if let Some(safe_point) = safe_point => {
+                frame(&pdpb::GetGcSafePointResponse { header: None, safe_point })
+            }
             method => {
                 let response = backend.oneshot(request).await?.collect().await?.to_bytes();
+                if self.lost_response.lock().take_if(|lost| *lost == method).is_some() {
+                    return Err("the response was lost".into());
+                }
                 redirect(method, response, address)
             }
         };

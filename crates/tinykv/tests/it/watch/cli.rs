@@ -66,7 +66,8 @@ async fn each_event_of_a_keyspace_is_one_line() {
     let watch = |flags| run(&format!("watch w/ --keyspace shop --snapshot --once {flags}"));
     assert_eq!(watch("--txn -o plain"), "reset\tw/\tw0\nput\tw/t\ta\\nb\n");
 
-    let events: Vec<Value> = watch("-o json").lines().map(|line| line.parse().unwrap()).collect();
+    let events: Vec<Value> =
+        watch("--raw -o json").lines().map(|line| line.parse().unwrap()).collect();
     let [reset, put, checkpoint] = &events[..] else { panic!("{events:?}") };
     assert_eq!(reset.to_string(), r#"{"end":"w0","event":"reset","start":"w/"}"#);
     assert_eq!([&put["key_hex"], &put["value"]], ["0x772fff", "a\nb"]);
