@@ -10,6 +10,7 @@ use types::KeyRange;
 use crate::{
     backup::{run, tinykv},
     embedded::Patient,
+    key_mode::without_notice,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,9 +41,19 @@ async fn export_and_import_round_trip_exactly() {
         tinykv(&from, &["export", "--raw", "--prefix", "end", "--format", "csv"]).lines().count(),
         2
     );
+}
 
-    let (_, _, stderr) = run(&from, &["import", "--raw"], br#"{"key":"","value":"1"}"#);
-    assert!(stderr.contains("the key is empty"), "{stderr}");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiry_in_the_past_or_in_seconds_erases_no_key() {
+    let cluster = Cluster::builder().api(ApiMode::V1Ttl).start().await.unwrap();
+    tinykv(&cluster, &["put", "token", "live"]);
+
+    let seconds = b"key,value,expires\ntoken,new,4000000000\n";
+    let (code, _, stderr) = run(&cluster, &["import"], seconds);
+    assert!(code == Some(2) && stderr.contains("standard input:2: "), "{stderr}");
+    let old = b"key,value,expire_at_ms\ntoken,old,1500000000000\nother,1,\n";
+    assert_eq!(run(&cluster, &["import"], old).1, "1 key imported, 1 expired key skipped\n");
+    assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "other\t1\ntoken\tlive\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,16 +78,14 @@ async fn import_accepts_spreadsheet_and_reports_rejected_row() {
     let sheet = b"sep=;\r\nValue;Key\r\nC:\\new;Zo\xeb\r\n;\r\n";
     let (code, out, warnings) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);
     assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warnings}");
-    assert!(warnings.contains("standard input:3: decoded backslash escapes"), "{warnings}");
-    let (_, _, warnings) = run(&cluster, &["import", "--encoding", "latin1", "--literal"], sheet);
     assert_eq!(
-        (tinykv(&cluster, &["get", "Zoë"]), warnings),
+        (tinykv(&cluster, &["get", "Zoë"]), without_notice(&warnings)),
         ("C:\\new\n".to_owned(), String::new())
     );
 
     let long = format!("{},1,", "k".repeat(10_000));
     for (row, reason) in
-        [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")]
+        [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,9000000000000", "no TTLs")]
     {
         let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
         let (_, _, stderr) = run(&cluster, &["import"], text.as_bytes());

@@ -1,6 +1,7 @@
 //! The CSV format for export and import, with one key-value pair per row.
 //!
-//! Unprintable bytes are escaped as `\xNN`, as in all other command-line output.
+//! Unprintable bytes are escaped as `\xNN`, as in all other command-line output. CSV itself has no
+//! escapes, so an import decodes them only under the columns that an export has.
 //!
 //! Exports also guard against formula injection. A spreadsheet evaluates a cell as a formula if the
 //! cell starts with `=`, `+`, `-` or `@`. The export therefore writes such a leading character as
@@ -22,7 +23,7 @@ use super::import::EXPIRE_AT_MS;
 use crate::cli::output::escape;
 
 pub(super) use header::Header;
-pub(super) use rows::{Options, Rows};
+pub(super) use rows::{Backslashes, Options, Rows};
 
 const COLUMN_NAMES: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 

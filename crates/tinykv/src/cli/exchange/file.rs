@@ -13,6 +13,7 @@ use tempfile::{Builder, TempPath};
 /// A temporary file that `commit` renames to the destination. Dropping it without a commit deletes
 /// the file.
 pub(super) struct PendingFile {
+    file: File,
     temp_path: TempPath,
     path: PathBuf,
 }
@@ -34,7 +35,7 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
     match Builder::new().permissions(permissions).tempfile_in(dir) {
         Ok(file) => {
             let (file, temp_path) = file.into_parts();
-            Ok((file, Some(PendingFile { temp_path, path })))
+            Ok((file.try_clone()?, Some(PendingFile { file, temp_path, path })))
         }
         Err(_) => Ok((File::create(&path)?, None)),
     }
@@ -43,6 +44,8 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
 impl PendingFile {
     /// Renames the temporary file to the destination. Call this after all data has been written.
     pub(super) fn commit(self) -> io::Result<()> {
+        // Otherwise a crash could replace the previous export with an empty file.
+        self.file.sync_all()?;
         Ok(self.temp_path.persist(self.path)?)
     }
 }

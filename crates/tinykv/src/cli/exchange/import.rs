@@ -1,8 +1,8 @@
 //! `tinykv import`: detects a file's encoding and format, validates its records, and writes them in
 //! batches.
 //!
-//! The import never misreads a file silently. It warns whenever it skips or transforms input.
-//! Ambiguous input stops the import with the line number and a remedy.
+//! The import never guesses about a key, a value or an expiry time. Ambiguous input stops it with
+//! the line number and a remedy. Text that belongs to no pair, such as a title, gets a warning.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,6 @@ use clap::Args;
 use client::ExpiringPair;
 use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
-use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, limits};
 
 use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
@@ -41,28 +40,36 @@ const BATCH_BYTES: usize = 4 << 20;
 /// The name of the optional column or field with a key's expiry time.
 pub(super) const EXPIRE_AT_MS: &str = "expire_at_ms";
 
+/// The start of 2001, in Unix milliseconds. A smaller expiry time is a duration, or has another
+/// unit.
+const EXPIRE_AT_MS_MIN: u64 = 978_307_200_000;
+
 pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or specify its encoding, such as --encoding \
      windows-1252";
 
 /// Arguments for `tinykv import`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv import --literal paths.csv\n  tinykv scan \
-         -o json | tinykv import -e 10.0.0.9:2379\n\n\
+    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv export | tinykv import -e \
+         10.0.0.9:2379\n\n\
          JSON input is a sequence or an array of objects with the fields `key` and `value`, or \
          `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns \
          `key` and `value`, in any order. The delimiter can be a comma, semicolon, tab or \
-         vertical bar, and cells may contain escapes such as \\n and \\x00. Both formats accept \
-         an optional expiry time `expire_at_ms`, in Unix milliseconds. Existing keys are \
-         overwritten."
+         vertical bar. Both formats accept an optional expiry time `expire_at_ms`, in Unix \
+         milliseconds. Existing keys are overwritten, and expired records are skipped.\n\n\
+         A CSV file with all three columns is in the format of `tinykv export`, whose cells have \
+         escapes such as \\n and \\x00. In any other file, backslashes are literal text.\n\n\
+         In API mode v2, the command needs --raw or --txn."
 )]
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
     text: TextArgs,
-    /// Treat backslashes in CSV cells as literal text instead of escapes. Do not use this option on
-    /// files written by `tinykv export`.
+    /// Treat backslashes in CSV cells as literal text, whatever the columns are.
     #[arg(long)]
     literal: bool,
+    /// Decode escapes such as \n and \x00 in CSV cells, whatever the columns are.
+    #[arg(long, conflicts_with = "literal")]
+    escaped: bool,
     /// Character encoding of the file, such as windows-1252 [default: UTF-8, or UTF-16 with a byte
     /// order mark].
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
@@ -124,12 +131,30 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     // The outer result reports a cluster error, and the inner result reports a bad record.
     let mut warnings = Warnings::default();
     let mut written = 0;
+    let mut expired = 0;
     let imported = block_on(async {
         let client = args.text.scope.connect(global).await?.for_bulk_work();
         let key_set = key_set(&client, &args.text.scope).await?;
-        let api = client.cluster_state().await?.api_mode;
-        let options =
-            csv::Options { is_literal: args.literal, allows_empty_key: api == ApiMode::V2 };
+        let api = if client.is_tikv() {
+            client.api_mode()
+        } else {
+            client.cluster_state().await?.api_mode
+        };
+        if api == ApiMode::V2 && !args.text.scope.has_mode() {
+            return Err(CliError::new(Code::KeyModeConflict, "the kind of the keys is unknown")
+                .with_cause(
+                    "In API mode v2, raw and transactional keys are separate, and a file does not \
+                     say which kind it holds.",
+                )
+                .with_remedy("use --txn or --raw"));
+        }
+
+        let backslashes = match (args.literal, args.escaped) {
+            (true, _) => Some(csv::Backslashes::Literal),
+            (_, true) => Some(csv::Backslashes::Escapes),
+            _ => None,
+        };
+        let options = csv::Options { backslashes, allows_empty_key: api == ApiMode::V2 };
         let mut records =
             match open(input, args.text.format(), args.encoding, options, &mut warnings) {
                 Ok(records) => records,
@@ -137,16 +162,20 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
             };
 
         // Write the records that precede a bad record before reporting that record.
-        let limits = Limits { api, key_set, now_ms: RealClock::new().wall_ms() };
+        let limits = Limits { api, key_set, now_ms: client.timestamp().await?.physical_ms() };
         let mut notice = PinNotice::for_scope(&client, &args.text.scope).await?;
         loop {
             let mut batch = BTreeMap::new();
-            let filled = fill(&mut batch, &mut *records, limits, &mut warnings);
+            let filled = fill(&mut batch, &mut *records, limits, &mut warnings, &mut expired);
             let pairs = batch.len();
             let result =
                 backup::write(&client, key_set, batch.into_values().collect(), Vec::new()).await;
             notice.check(global, &client).await;
-            result?;
+            result.map_err(|error| match written {
+                0 => CliError::from(error),
+                _ => CliError::from(error)
+                    .at(&format!("stopped after importing {}", count(written, "key"))),
+            })?;
             written += pairs;
             if filled.is_err() || pairs == 0 {
                 return Ok(filled);
@@ -168,7 +197,12 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
                  overwritten",
             )
     })?;
-    Ok(writeln!(io::stdout().lock(), "{} imported", count(written, "key"))?)
+
+    let mut summary = format!("{} imported", count(written, "key"));
+    if expired > 0 {
+        summary += &format!(", {} skipped", count(expired, "expired key"));
+    }
+    Ok(writeln!(io::stdout().lock(), "{summary}")?)
 }
 
 /// Decodes `input` to UTF-8 and creates the reader for its format.
@@ -244,7 +278,11 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
         text.split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
 
     match digits.map_or(text, |(digits, _)| digits).parse() {
-        Ok(ms) => Ok(Some(ms)),
+        Ok(ms @ EXPIRE_AT_MS_MIN..) => Ok(Some(ms)),
+        Ok(number) => Err(format!(
+            "{EXPIRE_AT_MS} must be Unix milliseconds, but {number} is before 2001; multiply Unix \
+             seconds by 1000, and leave it empty for no expiry"
+        )),
         Err(_) if text.is_empty() => Ok(None),
         Err(_) if text.to_ascii_uppercase().contains("E+") => Err(format!(
             "{EXPIRE_AT_MS} was rounded to {}; format the column as a whole number and save it \
@@ -255,6 +293,21 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
             Err(format!("{EXPIRE_AT_MS} must be Unix milliseconds, but is {}", excerpt(text)))
         }
     }
+}
+
+/// Returns whether a column or field with the lower-case `name` seems to say when a key expires.
+/// Ignoring it would keep the key for ever.
+pub(super) fn names_expiry(name: &str) -> bool {
+    name.starts_with("expir") || name == "ttl" || name.starts_with("ttl_")
+}
+
+/// Returns the reason for rejecting a column or field that [`names_expiry`].
+pub(super) fn unknown_expiry(name: &str) -> String {
+    format!(
+        "cannot take an expiry time from {}; convert it to {EXPIRE_AT_MS} in Unix milliseconds, or \
+         remove it",
+        excerpt(name)
+    )
 }
 
 /// Returns the first 60 characters of `text`, quoted and escaped for use in a message.
@@ -303,25 +356,21 @@ impl Limits {
 }
 
 /// Reads records until the batch is full or the input ends. If a key occurs more than once, the
-/// last value wins.
+/// last value wins. Records that have expired are only counted, so that they erase no live key.
 fn fill(
     batch: &mut BTreeMap<Bytes, ExpiringPair>,
     records: &mut dyn Records,
     limits: Limits,
     warnings: &mut Warnings,
+    expired: &mut usize,
 ) -> Result<(), BadRecord> {
     let mut bytes = 0;
     while batch.len() < BATCH_PAIRS && bytes < BATCH_BYTES {
         let Some((line, pair)) = records.next(warnings)? else { break };
         limits.check(line, &pair)?;
-        if pair.key.is_empty() {
-            warnings.add(line, "the key is empty; records with an empty key overwrite each other");
-        }
         if pair.expire_at_ms.is_some_and(|at| at <= limits.now_ms) {
-            warnings.add(
-                line,
-                "keys whose expire_at_ms (Unix milliseconds) is in the past expire immediately",
-            );
+            *expired += 1;
+            continue;
         }
 
         bytes += pair.key.len() + pair.value.len();

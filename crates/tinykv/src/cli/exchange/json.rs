@@ -11,7 +11,8 @@ use serde_json::{Map, Value, value::RawValue};
 use types::{Bytes, parse};
 
 use super::import::{
-    BadRecord, EXPIRE_AT_MS, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
+    BadRecord, EXPIRE_AT_MS, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, names_expiry,
+    parse_expiry, unknown_expiry,
 };
 use crate::cli::output::json_bytes;
 
@@ -189,6 +190,10 @@ fn parse(
     let key = key.ok_or_else(|| missing(KEY))?;
     let value = value.ok_or_else(|| missing(VALUE))?;
     for field in unknown {
+        let is_set = !matches!(fields[field].get(), "null" | "\"\"");
+        if is_set && expire_at_ms.is_none() && names_expiry(&field.trim().to_ascii_lowercase()) {
+            return Err(unknown_expiry(field));
+        }
         ignore(field);
     }
     Ok(ExpiringPair { key, value, expire_at_ms })
@@ -217,7 +222,8 @@ mod tests {
 
     #[test]
     fn json_round_trips() {
-        let expiring = ExpiringPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
+        let expiring =
+            ExpiringPair { expire_at_ms: Some(1_769_850_900_000), ..pair(b"\xff\0", "") };
         let pairs = [pair("a}", "{\\"), expiring, pair("\"\n", b"\xfe")];
         let mut text = Vec::new();
         for pair in &pairs {
@@ -266,6 +272,8 @@ mod tests {
             (b"{\"key\":\"a\",\"value\":{}}", 1, "tojson"),
             (b"{\"key_hex\":\"61\",\"value\":\"\"}", 1, "0x"),
             (b"{\"key_hex\":\"0x61\",\"key\":\"a\",\"value\":\"\"}", 1, "two forms"),
+            (br#"{"key":"a","value":"","ttl":60}"#, 1, "expiry time from \"ttl\""),
+            (br#"{"key":"a","value":"","expire_at_ms":1769850900}"#, 1, "before 2001"),
         ]);
     }
 }

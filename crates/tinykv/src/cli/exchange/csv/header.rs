@@ -23,6 +23,7 @@ pub(in super::super) struct Header {
     pub(super) names: Vec<String>,
     pub(super) key: usize,
     pub(super) value: usize,
+    /// The column `expire_at_ms`.
     pub(super) expiry: Option<usize>,
     /// Whether a space follows each delimiter, as in `key, value`.
     pub(super) is_padded: bool,
@@ -94,16 +95,13 @@ impl Header {
             return Ok(None);
         };
 
-        // If there is no `expire_at_ms` column, use the third column as the expiry time, provided
-        // that it has a similar name such as `expires`.
-        let third = names.get(2).is_some_and(|name| name.starts_with("expir")).then_some(2);
         Ok(Some(Header {
             end,
             line,
             delimiter,
             key,
             value,
-            expiry: column(EXPIRE_AT_MS)?.or(third),
+            expiry: column(EXPIRE_AT_MS)?,
             is_padded: cells.iter().skip(1).all(|cell| cell.starts_with(' ')),
             is_export: row == COLUMN_NAMES.join(","),
             names,

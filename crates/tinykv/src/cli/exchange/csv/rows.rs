@@ -11,7 +11,8 @@ use types::{Bytes, parse};
 
 use super::header::{Header, column_name};
 use crate::cli::exchange::import::{
-    BadRecord, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
+    BadRecord, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, names_expiry, parse_expiry,
+    unknown_expiry,
 };
 
 /// The number of digits in a present-day Unix timestamp in milliseconds.
@@ -20,10 +21,17 @@ const EXPIRY_DIGITS: usize = 13;
 /// Options for parsing CSV cells.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Options {
-    /// Whether backslashes are literal text instead of the start of an escape.
-    pub(in super::super) is_literal: bool,
+    /// The meaning of backslashes, if the user has stated it.
+    pub(in super::super) backslashes: Option<Backslashes>,
     /// Whether the cluster accepts the empty key.
     pub(in super::super) allows_empty_key: bool,
+}
+
+/// The meaning of a backslash in a cell.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) enum Backslashes {
+    Literal,
+    Escapes,
 }
 
 /// A streaming reader for the pairs in a CSV file.
@@ -61,47 +69,54 @@ impl<R: Read> Rows<R> {
             return Ok(None);
         }
 
-        // If the header has only two columns, treat a third cell as `expire_at_ms` only if the cell
-        // looks like a timestamp. A short number more likely comes from an unquoted value with a
-        // comma, such as `1,500`.
-        let is_time = |cell: &str| {
-            cell.len() == EXPIRY_DIGITS && cell.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        let unnamed = (header.names.len() == 2 && row.get(2).is_some_and(is_time)).then_some(2);
-        let expiry = header.expiry.or(unnamed);
-        self.check_extra_cells(expiry, line, warnings)?;
-
-        let key = self.decode_cell(header.key, line, warnings)?;
-        let value = self.decode_cell(header.value, line, warnings)?;
-        let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
+        self.check_extra_cells(line, warnings)?;
+        let key = self.decode_cell(header.key)?;
+        let value = self.decode_cell(header.value)?;
+        if key.is_empty() && !self.may_have_empty_key(line) {
+            return Err("key must not be empty".to_owned());
+        }
+        let expire_at_ms = self.expiry()?;
         Ok(Some(ExpiringPair { key, value, expire_at_ms }))
     }
 
-    /// Warns about the cells that the import ignores, and rejects a cell that has no column in the
-    /// header. `expiry` is the column of the expiry time.
-    fn check_extra_cells(
-        &self,
-        expiry: Option<usize>,
-        line: u64,
-        warnings: &mut Warnings,
-    ) -> Result<(), String> {
+    /// Returns the expiry time of the current row. A column such as `expires` states no unit, so it
+    /// must have the digits of a time in milliseconds.
+    fn expiry(&self) -> Result<Option<u64>, String> {
+        let Rows { header, row, .. } = self;
+        if let Some(column) = header.expiry {
+            return parse_expiry(row.get(column).unwrap_or_default());
+        }
+
+        let mut cells = header.names.iter().zip(row);
+        match cells.find(|(name, cell)| names_expiry(name) && !cell.trim().is_empty()) {
+            None => Ok(None),
+            Some((name, cell)) => match parse_expiry(cell) {
+                Ok(Some(ms)) if ms.to_string().len() == EXPIRY_DIGITS => Ok(Some(ms)),
+                _ => Err(unknown_expiry(name)),
+            },
+        }
+    }
+
+    /// Warns about the cells that the import ignores, and rejects a cell that may be the rest of an
+    /// unquoted value.
+    fn check_extra_cells(&self, line: u64, warnings: &mut Warnings) -> Result<(), String> {
         let Rows { header, row, .. } = self;
         for (column, cell) in row.iter().enumerate() {
             if cell.trim().is_empty()
-                || [Some(header.key), Some(header.value), expiry].contains(&Some(column))
+                || [Some(header.key), Some(header.value), header.expiry].contains(&Some(column))
             {
                 continue;
             }
 
             let name = match header.names.get(column) {
-                Some(name) if name.is_empty() => (column + 1).to_string(),
-                Some(name) => excerpt(name),
-                None => {
+                Some(name) if header.expiry.is_none() && names_expiry(name) => continue,
+                Some(name) if !name.is_empty() => excerpt(name),
+                Some(_) if column != header.value + 1 => (column + 1).to_string(),
+                _ => {
                     return Err(format!(
-                        "the row has {} cells, but the header has {}; put quotes around a cell \
-                         that contains {:?}",
-                        row.len(),
-                        header.names.len(),
+                        "cell {} has no name in the header; put quotes around a cell that \
+                         contains {:?}",
+                        column + 1,
                         char::from(header.delimiter)
                     ));
                 }
@@ -112,12 +127,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// Returns the bytes of the current row's cell in `column`, without padding or escapes.
-    fn decode_cell(
-        &self,
-        column: usize,
-        line: u64,
-        warnings: &mut Warnings,
-    ) -> Result<Bytes, String> {
+    fn decode_cell(&self, column: usize) -> Result<Bytes, String> {
         let Rows { header, options, row, .. } = self;
         let Some(mut cell) = row.get(column) else {
             let name = &header.names[column];
@@ -132,29 +142,54 @@ impl<R: Read> Rows<R> {
                 return Err(reason.to_owned());
             }
         }
-        if options.is_literal || !cell.contains('\\') {
-            return Ok(Bytes::copy_from_slice(cell.as_bytes()));
+        let backslashes = match options.backslashes {
+            _ if !cell.contains('\\') => Backslashes::Literal,
+            Some(stated) => stated,
+            None => self.meaning_of_backslashes(cell)?,
+        };
+        match backslashes {
+            Backslashes::Literal => Ok(Bytes::copy_from_slice(cell.as_bytes())),
+            Backslashes::Escapes => Ok(parse::bytes::unescape(cell)?.into()),
         }
+    }
 
-        let decoded = parse::bytes::unescape(cell)
-            .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
-        warnings.add(
-            line,
-            "decoded backslash escapes such as \\n; unless tinykv exported this file, you may want \
-             --literal",
-        );
-        Ok(decoded.into())
+    /// Derives the meaning of backslashes from the header. Fails if `cell` contradicts the header.
+    fn meaning_of_backslashes(&self, cell: &str) -> Result<Backslashes, String> {
+        let letters: Vec<_> = cell
+            .split(r"\\")
+            .flat_map(|part| part.split('\\').skip(1))
+            .map(|rest| rest.chars().next())
+            .collect();
+        let may_be_exported = parse::bytes::unescape(cell).is_ok()
+            && letters.iter().all(|letter| matches!(letter, Some('n' | 'r' | 't' | 'x')));
+
+        match (self.header.expiry, may_be_exported) {
+            (Some(_), true) => Ok(Backslashes::Escapes),
+            (None, false) => Ok(Backslashes::Literal),
+            // With `\xNN`, the file may be an export that has lost its last column.
+            (None, true) if !letters.contains(&Some('x')) => Ok(Backslashes::Literal),
+            _ => Err(format!(
+                "the backslashes in {} are ambiguous; pass --literal to keep them, or --escaped to \
+                 decode them",
+                excerpt(cell)
+            )),
+        }
+    }
+
+    /// Returns whether the row on `line` can hold the empty key of an export. That key sorts first.
+    fn may_have_empty_key(&self, line: u64) -> bool {
+        self.options.allows_empty_key
+            && self.header.expiry.is_some()
+            && line == self.header.line + 1
     }
 
     fn is_blank(&self, line: u64) -> bool {
-        let Rows { header, options, row, .. } = self;
+        let Rows { header, row, .. } = self;
         // In a file written by `tinykv export`, a row that looks blank can still be real data. The
-        // key may consist of spaces, or it may be the empty key. The empty key sorts first, so it
-        // can only be in the first row.
-        let is_first = line == header.line + 1;
+        // key may consist of spaces, or it may be the empty key.
         let may_be_exported = header.is_export
             && row.len() == header.names.len()
-            && (!row[0].is_empty() || (is_first && options.allows_empty_key));
+            && (!row[0].is_empty() || self.may_have_empty_key(line));
         // Some Windows programs end a file with Ctrl-Z.
         !may_be_exported && row.iter().all(|cell| matches!(cell.trim(), "" | "\x1a"))
     }

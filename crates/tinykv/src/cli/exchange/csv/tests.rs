@@ -3,6 +3,8 @@
 use super::*;
 use crate::cli::exchange::import::tests::{assert_rejected, pair, read};
 
+const EXPIRY: u64 = 1_769_850_900_000;
+
 #[test]
 fn formulas_are_escaped_and_round_trip() {
     let pairs = [
@@ -20,7 +22,7 @@ fn formulas_are_escaped_and_round_trip() {
     for pair in &pairs {
         writer.write(pair).unwrap();
     }
-    writer.write(&ExpiringPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
+    writer.write(&ExpiringPair { expire_at_ms: Some(EXPIRY), ..pair(b"z", b"1") }).unwrap();
     writer.flush().unwrap();
     drop(writer);
 
@@ -34,11 +36,11 @@ fn formulas_are_escaped_and_round_trip() {
         \xff\x00\t=,,
         \x30x41,\\x41,
         a;\x3d1+1;-2, \x3d1,
-        z,1,7
+        z,1,1769850900000
         "#);
 
     let (mut found, _, bad) = read(&text, Options::default());
-    assert_eq!(found.pop().unwrap().expire_at_ms, Some(7));
+    assert_eq!(found.pop().unwrap().expire_at_ms, Some(EXPIRY));
     assert_eq!((found, bad), (pairs.to_vec(), None));
 }
 
@@ -82,24 +84,41 @@ fn ambiguous_row_is_rejected_with_line_number() {
         (b"a,1\nb,2\n", 1, "no header row"),
         (b"Title\nid,name\n", 1, "\"Title\""),
         (b"key,value,Value\n", 1, "twice"),
-        (b"key,value\na,1,500\n", 2, "3 cells"),
+        (b"key,value\na,1,500\n", 2, "cell 3 has no name"),
+        (b"key,value,,\na,1,500,\n", 2, "cell 3 has no name"),
+        (b"key,value\nbook,Dune,9780441172719\n", 2, "cell 3 has no name"),
+        (b"key,value\n,1\n", 2, "key must not be empty"),
         (b"key,value\n\"a\",\"\"\"1\"\"\"\nb,\"x\nc,y\n", 3, "never closed"),
         (b"key;value\na;\"x\nb;\"y\"\n", 2, "after a closing quote"),
         (b"key, value\na, \"x\"\n", 2, "space"),
         (b"key,value,expire_at_ms\na,1,1.76985E+12\n", 2, "rounded"),
         (b"key,value,expire_at_ms\na,1,tomorrow\n", 2, "Unix milliseconds"),
-        (b"key,value\na,C:\\Users\n", 2, "--literal"),
+        (b"key,value,expire_at_ms\na,1,1769850900\n", 2, "before 2001"),
+        (b"key,value,expire_at_ms\na,1,0\n", 2, "before 2001"),
+        (b"key,value,expires\na,1,1769850900\n", 2, "from \"expires\""),
+        (b"key,value,expires\na,1,1769850900000000\n", 2, "from \"expires\""),
+        (b"key,note,value,TTL\na,,1,\nb,,1,60\n", 3, "from \"ttl\""),
+        (b"key,value,expire_at_ms\na,C:\\Users,\n", 2, "--literal"),
+        (b"key,value,expire_at_ms\na,C:\\bin\\new,\n", 2, "--literal"),
+        (b"key,value\na,\\x3d1+1\n", 2, "--escaped"),
     ]);
 }
 
 #[test]
-fn escapes_are_decoded_with_warning_unless_literal() {
-    let text = b"key,value\na,1\npath,C:\\new\\table\n";
-    let (pairs, warnings, _) = read(text, Options::default());
-    assert_eq!(pairs[1], pair("path", "C:\new\table"));
-    assert!(matches!(&warnings.0[..], [(3, text)] if text.contains("--literal")), "{warnings:?}");
-    let (pairs, warnings, _) = read(text, Options { is_literal: true, ..Options::default() });
-    assert_eq!((&pairs[1], warnings.0), (&pair("path", "C:\\new\\table"), vec![]));
+fn escapes_are_decoded_only_under_the_columns_of_an_export_or_on_request() {
+    for (header, backslashes, value) in [
+        ("key,value", None, r"C:\new\\x64"),
+        ("key,value,expires", None, r"C:\new\\x64"),
+        ("key,value", Some(Backslashes::Escapes), "C:\new\\x64"),
+        ("key,value,expire_at_ms", None, "C:\new\\x64"),
+        ("\"Key\",\"Value\",note,expire_at_ms", None, "C:\new\\x64"),
+        ("key,value,expire_at_ms", Some(Backslashes::Literal), r"C:\new\\x64"),
+    ] {
+        let text = format!("{header}\npath,C:\\new\\\\x64\n");
+        let (pairs, warnings, bad) =
+            read(text.as_bytes(), Options { backslashes, ..Options::default() });
+        assert_eq!((pairs, warnings.0, bad), (vec![pair("path", value)], vec![], None), "{header}");
+    }
 }
 
 #[test]
@@ -107,9 +126,9 @@ fn expiry_times_are_found_in_any_column() {
     for text in [
         "Expire_At_Ms,key,value\n1769850900000.0,a,1\n",
         "key,value,expires\na,1,1769850900000\n",
-        "key,value\na,1,1769850900000\n",
+        "key,Expires At,value\na,1769850900000,1\n",
     ] {
-        let expected = ExpiringPair { expire_at_ms: Some(1_769_850_900_000), ..pair("a", "1") };
+        let expected = ExpiringPair { expire_at_ms: Some(EXPIRY), ..pair("a", "1") };
         assert_eq!(read(text.as_bytes(), Options::default()).0, [expected], "{text:?}");
     }
 }
