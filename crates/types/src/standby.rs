@@ -11,6 +11,10 @@ use crate::{
 /// The start of the `request_source` of a write with a fencing token. The token follows in decimal.
 pub const SOURCE_PREFIX: &str = "tinykv_standby:";
 
+/// The bit of a fencing token that closes the standby to transactional readers. It is set while the
+/// follower writes more than fits into one transaction. The other bits are a timestamp.
+pub const CLOSED_BIT: u64 = 1 << 63;
+
 /// A stage in the life of a standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -66,6 +70,16 @@ impl Standby {
     /// Returns whether the cluster rejects ordinary writes.
     pub fn is_fenced(&self) -> bool {
         self.token != 0
+    }
+
+    /// Returns whether the stores hold transactional reads back.
+    pub fn is_closed(&self) -> bool {
+        self.token & CLOSED_BIT != 0
+    }
+
+    /// Returns the part of the token that identifies the process which may write.
+    pub fn owner(&self) -> u64 {
+        self.token & !CLOSED_BIT
     }
 
     /// Returns whether the replayed data ends exactly at `checkpoint_ts`.

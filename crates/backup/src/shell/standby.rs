@@ -7,6 +7,7 @@
 //! 1. A process writes only after all stores have fenced the previous one (`claim.rs`).
 //! 2. The cluster holds all changes up to `checkpoint_ts`, and none after `target_ts`. A replay from
 //!    `checkpoint_ts` to `target_ts` or later therefore ends at a consistent state (`follower.rs`).
+//! 3. Every snapshot that a reader can get holds whole transactions of the source (`apply.rs`).
 
 mod apply;
 mod checks;
@@ -93,11 +94,11 @@ pub fn follow<'a>(
     Box::pin(async move {
         let (_, client) = &whole_cluster(client).await?;
         let claim = start_following(client, repository, source, report).await?;
-        let token = claim.state().token;
+        let owner = claim.state().owner();
         let follower = Follower::new(claim, repository, placement, report);
         let error = tokio::select! {
             error = keep_replaying(follower, report) => error,
-            never = gc::run(client, token, report) => match never {},
+            never = gc::run(client, owner, report) => match never {},
         };
 
         match claim::read(client).await?.phase {
@@ -174,7 +175,7 @@ async fn start_following(
     }
 
     // A writer may have been faster than the fence.
-    if let Err(error) = checks::can_become_standby(client, &log).await {
+    if let Err(error) = checks::can_become_standby(claim.client(), &log).await {
         claim.release(Phase::Off, report).await?;
         return Err(error);
     }

@@ -169,7 +169,8 @@ impl Placement for PlacementService {
         &self,
         request: Request<internal::HoldVersionsRequest>,
     ) -> Result<Response<internal::HoldVersionsResponse>, Status> {
-        self.pd.on_hold_versions(request).await.map(Response::new)
+        let life_time = self.settings.config().current().gc.life_time;
+        self.pd.on_hold_versions(request, life_time).await.map(Response::new)
     }
 
     async fn sync_safe_points(
@@ -197,10 +198,15 @@ impl Placement for PlacementService {
         self.scheduler.report_clock(ClockSource::Store(store), request.clock_ms);
         let confirmed = request.standby_token;
         let mut response = self.settings.sync(store, request.report).await.map_err(status)?;
-        let token = self
-            .scheduler
-            .run(|scheduler, now| Ok(scheduler.poll_standby_token(now, store, confirmed)));
-        response.standby_token = token.await.map_err(status)?;
+        (response.standby_token, response.standby_start_ts) =
+            self.poll_standby(store, confirmed).await?;
+
+        let time = self.scheduler.run(|scheduler, now| {
+            Ok(scheduler::Response { value: scheduler.cluster_time(now), after: Default::default() })
+        });
+        let time = time.await.map_err(status)?;
+        response.time_ms = Some(time.unix_ms);
+        response.is_time_confirmed = time.is_confirmed;
         Ok(Response::new(response))
     }
 

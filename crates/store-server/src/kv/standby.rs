@@ -4,6 +4,9 @@
 //! A write is accepted only if it carries the cluster's fencing token. Both an ordinary cluster and
 //! an ordinary write have the token 0, which costs one atomic load. The token guards against
 //! mistakes and stale followers. It is not a credential.
+//!
+//! The token also closes the standby to transactional readers while the follower writes parts of
+//! transactions. The snapshots from that time stay unreadable.
 
 use std::sync::{
     Arc,
@@ -20,7 +23,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 use types::{
-    RegionError, RegionId, limits::RETRY_STOPPED_AFTER, standby::SOURCE_PREFIX, sync::Mutex,
+    RegionError, RegionId, TimeStamp,
+    limits::RETRY_STOPPED_AFTER,
+    standby::{CLOSED_BIT, SOURCE_PREFIX},
+    sync::Mutex,
 };
 
 /// The number of regions that are flushed concurrently, and therefore share an fsync.
@@ -33,6 +39,8 @@ pub(crate) struct WriteFence {
     /// The newest token before which no write is in flight.
     confirmed: AtomicU64,
     lease_end: Mutex<Option<Instant>>,
+    /// The timestamp of the first snapshot that holds whole transactions.
+    start_ts: AtomicU64,
     /// Each write with a token holds a read lock.
     in_flight: Arc<RwLock<()>>,
     changed: Notify,
@@ -52,6 +60,33 @@ impl WriteFence {
             Some(token) => self.admit_follower(token),
             None => self.check_writable().map(|()| None),
         }
+    }
+
+    /// Rejects a transactional read at `read_ts` if its snapshot may hold a part of a transaction.
+    #[inline]
+    pub(crate) fn admit_read(&self, read_ts: TimeStamp) -> Result<(), Error> {
+        if self.token.load(Ordering::Acquire) == 0 {
+            return Ok(());
+        }
+
+        // Without a lease, the standby may have been closed without this store's confirmation.
+        let lease_end = self.lease_end.lock();
+        check_lease(*lease_end)?;
+        if self.token.load(Ordering::Acquire) & CLOSED_BIT != 0 {
+            return Err(busy("the standby is loading data, and has no consistent snapshot yet"));
+        }
+        if read_ts.0 < self.start_ts.load(Ordering::Acquire) {
+            return Err(Error::InvalidRequest(format!(
+                "cannot read at timestamp {read_ts}: the standby has loaded data since then; read \
+                 again in a new transaction"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Sets the first readable timestamp. It must be set before the token that opens the standby.
+    pub(crate) fn set_start_ts(&self, start_ts: u64) {
+        self.start_ts.store(start_ts, Ordering::Release);
     }
 
     /// Returns an error if the cluster rejects ordinary writes.
@@ -87,23 +122,27 @@ impl WriteFence {
     }
 
     fn admit_follower(&self, token: u64) -> Result<FenceGuard, Error> {
-        let busy = |reason: &str| RegionError::ServerIsBusy {
-            reason: reason.to_owned(),
-            retry_after: RETRY_STOPPED_AFTER,
-        };
-
         // Lock before the check, so that a confirmation cannot miss this write.
         let guard = Arc::clone(&self.in_flight).try_read_owned();
         let guard = guard.map_err(|_| busy("the standby's fencing token is changing"))?;
         let lease_end = self.lease_end.lock();
-        if lease_end.is_none_or(|end| Instant::now() >= end) {
-            return Err(busy("cannot renew the standby's fencing token at the scheduler").into());
-        }
+        check_lease(*lease_end)?;
         if token != self.token.load(Ordering::Acquire) {
             return Err(Error::StaleStandbyToken);
         }
         Ok(Some(guard))
     }
+}
+
+fn check_lease(end: Option<Instant>) -> Result<(), Error> {
+    if end.is_none_or(|end| Instant::now() >= end) {
+        return Err(busy("cannot renew the standby's fencing token at the scheduler"));
+    }
+    Ok(())
+}
+
+fn busy(reason: &str) -> Error {
+    RegionError::ServerIsBusy { reason: reason.to_owned(), retry_after: RETRY_STOPPED_AFTER }.into()
 }
 
 /// Returns whether the fence applies to `method`. Readers may resolve locks, and a fenced writer
@@ -143,6 +182,21 @@ mod tests {
         let request_source = format!("{SOURCE_PREFIX}{token}");
         let context = Context { request_source, ..Context::default() };
         fence.admit(KvMethod::RawPut, token_of(&context))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reader_needs_an_open_standby_a_later_snapshot_and_a_lease() {
+        let fence = WriteFence::default();
+        let read = |ts| fence.admit_read(TimeStamp(ts)).map_err(|error| error.code());
+        fence.set_token(7 | CLOSED_BIT, Instant::now());
+        assert_eq!(read(u64::MAX), Err(Code::ServerIsBusy));
+
+        fence.set_start_ts(20);
+        fence.set_token(7, Instant::now());
+        assert_eq!([read(19), read(20)], [Err(Code::InvalidRequest), Ok(())]);
+
+        tokio::time::advance(STANDBY_LEASE).await;
+        assert_eq!(read(20), Err(Code::ServerIsBusy));
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod fence;
+mod readers;
 
 use std::time::Duration;
 

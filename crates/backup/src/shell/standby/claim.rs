@@ -7,12 +7,18 @@ use std::time::Duration;
 use client::Client;
 use tokio::time::{Instant, sleep};
 use types::{
-    ClusterId, StoreId, TimeStamp,
-    standby::{Phase, Standby},
+    ClusterId, KeyRange, StoreId, TimeStamp,
+    standby::{CLOSED_BIT, Phase, Standby},
 };
 
 use super::{Notice, RETRY_INTERVAL, Report, checks, rejected};
-use crate::{Result, shell::retry::with_retries};
+use crate::{
+    Result,
+    shell::{
+        history::{self, History},
+        retry::with_retries,
+    },
+};
 
 /// How often to check whether the stores have confirmed a token.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,8 +43,9 @@ impl Claim {
                 state.source = source;
                 state.checkpoint_ts = TimeStamp::ZERO;
                 state.target_ts = TimeStamp::ZERO;
+                state.token = CLOSED_BIT;
             }
-            state.token = token;
+            state.token = token | (state.token & CLOSED_BIT);
             Ok(())
         };
         Claim::take(client, change, report).await
@@ -50,7 +57,7 @@ impl Claim {
             checks::is_standby(state)?;
             if state.is_fenced() {
                 state.phase = Phase::Promoting;
-                state.token = token;
+                state.token = token | (state.token & CLOSED_BIT);
             }
             Ok(())
         };
@@ -79,11 +86,42 @@ impl Claim {
 
             let (stored, _) = exchange(&self.client, Some(wanted)).await?;
             if stored == wanted {
-                self.state = stored;
+                self.set_state(stored);
                 return Ok(());
             }
             self.adopt(stored)?;
         }
+    }
+
+    /// Waits until no store serves transactional reads. The caller may then write parts of
+    /// transactions.
+    pub(super) async fn close(&mut self, report: Report<'_>) -> Result<()> {
+        if !self.state.is_closed() {
+            self.update(|state| state.token |= CLOSED_BIT).await?;
+        }
+        self.wait_for_stores(report).await
+    }
+
+    /// Records that the replay has reached its target. A closed standby opens for the snapshots from
+    /// now on.
+    pub(super) async fn reach_target(&mut self, report: Report<'_>) -> Result<()> {
+        let target_ts = self.state.target_ts;
+        if !self.state.is_closed() {
+            return self.update(|state| state.checkpoint_ts = target_ts).await;
+        }
+
+        let all = [KeyRange::all()];
+        if let Some(warning) =
+            history::record(&self.client, &all, target_ts, History::Begins).await?
+        {
+            report(Notice::HistoryNotRecorded(warning));
+        }
+        let open = |state: &mut Standby| {
+            state.checkpoint_ts = target_ts;
+            state.token &= !CLOSED_BIT;
+        };
+        self.update(open).await?;
+        self.wait_for_stores(report).await
     }
 
     /// Enters `phase` without a fence, and waits until the stores accept ordinary writes.
@@ -112,7 +150,7 @@ impl Claim {
             }
         };
 
-        let mut claim = Claim { client: client.with_standby_token(token), state };
+        let mut claim = Claim { client: client.with_standby_token(state.token), state };
         claim.wait_for_stores(report).await?;
         Ok(claim)
     }
@@ -135,11 +173,16 @@ impl Claim {
     }
 
     fn adopt(&mut self, stored: Standby) -> Result<()> {
-        if stored.token != self.state.token {
+        if stored.owner() != self.state.owner() {
             return Err(rejected("another follower or a promotion has taken over the standby"));
         }
-        self.state = stored;
+        self.set_state(stored);
         Ok(())
+    }
+
+    fn set_state(&mut self, state: Standby) {
+        self.client = self.client.with_standby_token(state.token);
+        self.state = state;
     }
 }
 

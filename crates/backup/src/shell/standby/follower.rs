@@ -8,7 +8,7 @@ use types::TimeStamp;
 
 use super::{
     Notice, Report,
-    apply::{self, Selector},
+    apply::{self, Selector, StepWriter},
     checks,
     claim::Claim,
     newest_log,
@@ -19,9 +19,12 @@ use crate::{
     shell::{log::SegmentReader, policies, retry::with_retries},
 };
 
-/// A step ends at the first checkpoint after this many segments, which hold up to 512 MiB. That
-/// limits the work that is repeated after a crash.
+/// A step ends at the first checkpoint after this many segments. That limits the work that is
+/// repeated after a crash.
 const STEP_SEGMENTS: u64 = 32;
+
+/// A step covers several checkpoints only up to this size, so that it fits into one transaction.
+const STEP_BYTES: usize = apply::TXN_BYTES_MAX / 4;
 
 /// The number of polls without a new checkpoint after which the follower lists the logs. It is
 /// above the default time between segments, because listing costs more than reading a head.
@@ -190,12 +193,14 @@ impl<'a> Follower<'a> {
         self.repository.check_chunks(&base).await?;
         (self.report)(Notice::Loading(name));
         self.cursor = None;
+        self.claim.close(self.report).await?;
         self.claim.update(|state| state.target_ts = point.ts).await?;
         self.apply_metadata(&base).await?;
 
         let options = RestoreOptions {
             on_conflict: OnConflict::Overwrite,
             placement: self.placement,
+            may_skip_policies: true,
             ..Default::default()
         };
         let progress = Progress::default();
@@ -225,6 +230,7 @@ impl<'a> Follower<'a> {
         let mut metadata = None;
         let mut selector = Selector::new(start_ts, end.checkpoint);
         let mut reader = SegmentReader::new(self.repository, head, cursor.first);
+        let mut writer = StepWriter::new(&mut self.claim, &head.header, self.report);
         for number in cursor.first..unread {
             let mut segment = reader.next().await?.ok_or_else(|| ends_early(head))?;
             if segment.records.iter().any(|record| record.ts > end.checkpoint) {
@@ -235,8 +241,9 @@ impl<'a> Follower<'a> {
                 metadata = segment.metadata.or(metadata);
             }
             segment.records.retain(|record| selector.selects(record));
-            apply::records(self.claim.client(), &head.header, segment.records).await?;
+            writer.add(segment.records).await?;
         }
+        writer.finish().await?;
 
         if let Some(metadata) = metadata {
             self.apply_metadata(&metadata).await?;
@@ -251,6 +258,7 @@ impl<'a> Follower<'a> {
         let state = self.claim.state();
         let mut reader = SegmentReader::new(self.repository, head, first);
         let mut end: Option<StepEnd> = None;
+        let mut bytes = 0;
         while end.as_ref().is_none_or(|end| end.segment < first + STEP_SEGMENTS) {
             let segment = match reader.next().await {
                 Ok(Some(segment)) => segment,
@@ -258,6 +266,11 @@ impl<'a> Follower<'a> {
                 // If this step can end earlier, the next one reports the error.
                 Err(error) => return end.ok_or(error),
             };
+
+            bytes += segment.records.iter().map(apply::memory_bytes).sum::<usize>();
+            if end.is_some() && bytes > STEP_BYTES {
+                break;
+            }
 
             let reached = end.as_ref().map_or(state.checkpoint_ts, |end| end.checkpoint);
             if segment.checkpoint > reached && segment.checkpoint >= state.target_ts {
@@ -287,10 +300,9 @@ impl<'a> Follower<'a> {
     }
 
     async fn save_checkpoint(&mut self) -> Result<()> {
-        let checkpoint_ts = self.claim.state().target_ts;
-        self.claim.update(|state| state.checkpoint_ts = checkpoint_ts).await?;
+        self.claim.reach_target(self.report).await?;
         self.idle_polls = 0;
-        (self.report)(Notice::Checkpoint(checkpoint_ts));
+        (self.report)(Notice::Checkpoint(self.claim.state().checkpoint_ts));
         Ok(())
     }
 }

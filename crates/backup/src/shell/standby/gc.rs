@@ -1,7 +1,7 @@
 //! Collects the MVCC garbage that the replay leaves in a standby.
 //!
 //! The source's collector, such as TiDB, does not run on the standby. The scheduler's own collector
-//! is off by default, and skips the keyspaces that have their own safe points.
+//! may be off, and skips the keyspaces that have their own safe points.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -17,18 +17,18 @@ const LIFE_TIME: Duration = Duration::from_secs(3600);
 /// The time between rounds, as in TiDB.
 const INTERVAL: Duration = Duration::from_secs(600);
 
-/// Runs GC rounds for as long as the standby has the fencing token `token`.
-pub(super) async fn run(client: &Client, token: u64, report: Report<'_>) -> Infallible {
+/// Runs GC rounds for as long as the standby belongs to the follower `owner`.
+pub(super) async fn run(client: &Client, owner: u64, report: Report<'_>) -> Infallible {
     loop {
-        if let Err(error) = run_round(client, token, report).await {
+        if let Err(error) = run_round(client, owner, report).await {
             report(Notice::GcFailed(error));
         }
         sleep(INTERVAL).await;
     }
 }
 
-async fn run_round(client: &Client, token: u64, report: Report<'_>) -> Result<()> {
-    if claim::read(client).await?.token != token {
+async fn run_round(client: &Client, owner: u64, report: Report<'_>) -> Result<()> {
+    if claim::read(client).await?.owner() != owner {
         return Ok(());
     }
     let life_time = client.gc_life_time().await?.unwrap_or(LIFE_TIME);

@@ -1,7 +1,7 @@
 //! Finds the timestamps at which a standby can be backed up.
 //!
-//! A replay step commits the source's transactions in arbitrary batches. Only a snapshot from
-//! between two steps holds whole transactions.
+//! A replay step commits each keyspace separately, and a large step closes the standby to readers.
+//! Only a snapshot from between two steps holds one checkpoint of the source.
 
 use std::time::Duration;
 
@@ -48,8 +48,8 @@ pub(in crate::shell) async fn consistent_ts(client: &Client) -> Result<TimeStamp
 pub(in crate::shell) async fn check_not_standby(client: &Client) -> Result<()> {
     if with_retries(async || client.standby_progress().await).await?.is_some() {
         return Err(rejected(
-            "cannot back up a standby continuously: its history has partial transactions; omit \
-             --follow, or promote the standby first",
+            "cannot back up a standby continuously: its history can have partial transactions; \
+             omit --follow, or promote the standby first",
         ));
     }
     Ok(())

@@ -1,14 +1,31 @@
-//! The RPC with which `tinykv restore` reads and changes the state of a standby.
+//! The RPCs with which `tinykv restore` changes the state of a standby, and stores follow it.
 
 use proto::internal::{UpdateStandbyRequest, UpdateStandbyResponse};
 use scheduler::Response;
 use tonic::Status;
-use types::standby::Standby;
+use types::{KeyRange, StoreId, standby::Standby};
 
 use super::PlacementService;
 use crate::service::pd::status;
 
 impl PlacementService {
+    /// Records that `store` enforces the token `confirmed`. Returns the current token, and the
+    /// timestamp at which a standby's history begins.
+    pub(super) async fn poll_standby(
+        &self,
+        store: StoreId,
+        confirmed: u64,
+    ) -> Result<(u64, u64), Status> {
+        let polled = self.scheduler.run(|scheduler, now| {
+            let Response { value: token, after } =
+                scheduler.poll_standby_token(now, store, confirmed);
+            let start_ts =
+                if token == 0 { 0 } else { scheduler.history(&KeyRange::all())?.value.start_ts.0 };
+            Ok(Response { value: (token, start_ts), after })
+        });
+        polled.await.map_err(status)
+    }
+
     pub(super) async fn on_update_standby(
         &self,
         request: UpdateStandbyRequest,
