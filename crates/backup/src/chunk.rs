@@ -10,10 +10,14 @@ use client::ExpiringPair;
 use encryption::Keyring;
 use sha2::{Digest as _, Sha256};
 use types::{
-    Bytes,
+    Bytes, Code,
     codec::{self, DecodeError, Reader, Writer},
-    hex, parse,
+    hex,
+    key::display,
+    limits, parse,
 };
+
+use crate::KeySet;
 
 /// The chunk format version that this build writes, and the newest version that it can read.
 const VERSION: u8 = 1;
@@ -89,6 +93,30 @@ pub struct Chunk {
 /// Returns the uncompressed size of a pair in a chunk.
 pub(crate) fn encoded_len(pair: &ExpiringPair) -> u64 {
     PAIR_OVERHEAD + pair.key.len() as u64 + pair.value.len() as u64
+}
+
+/// Checks that a cluster can store `pair`. Earlier releases limited a transactional value only by
+/// the size of a Raft entry, so stores still accept such values from a restore.
+pub(crate) fn check_storable(key_set: KeySet, pair: &ExpiringPair) -> crate::Result<()> {
+    let value_bytes_max = match key_set {
+        KeySet::Txn => limits::ENTRY_BYTES_MAX,
+        KeySet::Raw(_) => limits::VALUE_BYTES_MAX,
+    };
+    let too_large = |what: &str, bytes: usize, limit: usize| {
+        format!("its {what} would have {bytes} bytes, and the limit is {limit}")
+    };
+
+    let (code, reason) = if pair.key.is_empty() {
+        (Code::InvalidRequest, "only a keyspace can hold the empty key".to_owned())
+    } else if pair.key.len() > limits::KEY_BYTES_MAX {
+        (Code::KeyTooLarge, too_large("key", pair.key.len(), limits::KEY_BYTES_MAX))
+    } else if pair.value.len() > value_bytes_max {
+        (Code::ValueTooLarge, too_large("value", pair.value.len(), value_bytes_max))
+    } else {
+        return Ok(());
+    };
+    let message = format!("cannot restore {}: {reason}", display(&pair.key));
+    Err(client::Error::refused(code, message).into())
 }
 
 /// Appends a pair to the contents of a chunk.

@@ -20,6 +20,17 @@ pub enum Error {
         /// The cause of the failure.
         reason: String,
     },
+    /// A write would leave too little space on the disk of a directory.
+    #[error("cannot back up to {name}: its disk has {} MiB free, and {} MiB must stay free",
+        .free_bytes >> 20, .free_bytes_min >> 20)]
+    NoSpace {
+        /// The location of the repository.
+        name: String,
+        /// The free space of the disk.
+        free_bytes: u64,
+        /// The space that backups must leave free.
+        free_bytes_min: u64,
+    },
     /// The object store ignores a precondition header, so the repository lock would not exclude
     /// other writers.
     #[error("cannot lock {name}: the server ignores {header} on writes")]
@@ -77,6 +88,9 @@ pub enum Error {
     /// The cluster cannot follow the backup's placement rules.
     #[error("cannot restore the placement rules: {0}")]
     Placement(String),
+    /// The cluster rejects a policy of the backup for this reason.
+    #[error("cannot restore the resource groups and rules: {0}")]
+    PoliciesRejected(String),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
     NoDestination(String),
@@ -100,13 +114,15 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Cluster(error) => error.code(),
-            Error::Storage { .. } | Error::Unconditional { .. } => Code::BackupStorage,
+            Error::Storage { .. } | Error::NoSpace { .. } | Error::Unconditional { .. } => {
+                Code::BackupStorage
+            }
             Error::Corrupt { .. } => Code::BackupDamaged,
             Error::Key { .. } => Code::EncryptionKey,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) | Error::NotRestorable(_) => Code::BackupNotFound,
             Error::Inexact(_) => Code::BackupNotFound,
-            Error::Placement(_) => Code::InvalidRequest,
+            Error::Placement(_) | Error::PoliciesRejected(_) => Code::InvalidRequest,
             Error::InUse(_) => Code::BackupInUse,
             Error::Conflict(_) | Error::PolicyConflict(..) | Error::NoDestination(_) => {
                 Code::RestoreOccupied

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::ClusterId;
 
-use crate::{ChunkId, Manifest};
+use crate::{ChunkId, Header, Manifest};
 
 /// Returns the backups taken before `oldest_ms` (Unix time), except the newest backup of each
 /// cluster.
@@ -34,6 +34,21 @@ pub(crate) fn expired<'a>(
     backups.iter().filter(is_expired).collect()
 }
 
+/// Returns the newest backup of each cluster that has all its sections and chunks. An older backup
+/// is not worthless until a newer one can be restored.
+pub(crate) fn newest_complete(backups: &[Manifest], stored: &BTreeSet<ChunkId>) -> Vec<Header> {
+    let mut found: Vec<Header> = Vec::new();
+    for backup in backups.iter().rev() {
+        if found.iter().all(|newer| newer.cluster != backup.header.cluster)
+            && backup.defect().is_none()
+            && backup.chunks().all(|chunk| stored.contains(&chunk.id))
+        {
+            found.push(backup.header);
+        }
+    }
+    found
+}
+
 /// Returns the `chunks` that no manifest in `retained` references.
 pub(crate) fn unreferenced<'a>(
     mut chunks: BTreeSet<ChunkId>,
@@ -50,7 +65,7 @@ mod tests {
     use types::{ApiMode, KeyRange, TimeStamp};
 
     use super::*;
-    use crate::{Chunk, Header, KeySet, Section};
+    use crate::{Chunk, KeySet, Section};
 
     fn id(number: u8) -> ChunkId {
         ChunkId([number; 32])

@@ -62,7 +62,7 @@ async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)>
     // This call fails until the cluster has a store. Waiting for a store is necessary because the
     // API mode can change until the first store registers.
     client.stores().await?;
-    Ok((client.reported_state().await?, client.with_full_keys()))
+    Ok((client.cluster_state().await?, client.with_full_keys()))
 }
 
 /// Progress counters for a running operation. Another task can poll them to display progress.

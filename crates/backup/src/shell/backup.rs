@@ -10,7 +10,7 @@ use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::RateLimiter;
 use tokio::time::{Instant, sleep};
-use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, sync::Mutex};
 
 use super::{
     Progress, Repository,
@@ -74,7 +74,7 @@ pub struct BackupSummary {
 /// # Errors
 /// Returns an error if the cluster or the backup storage fails, the repository is locked, or GC
 /// passes the backup timestamp. Completed sections are kept, and calling this function again
-/// resumes the backup.
+/// resumes the backup. After [`Error::NoSpace`], the backup removes the chunks that it has written.
 pub fn back_up<'a>(
     client: &'a Client,
     repository: &'a Repository,
@@ -111,15 +111,19 @@ async fn back_up_locked(
         rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes.max(1)))),
         started: Instant::now(),
         next_checkpoint: AtomicUsize::new(in_progress.next_checkpoint),
-        new_chunks: AtomicUsize::new(0),
+        new_chunks: Mutex::default(),
     };
 
     // Read the missing sections while the service safe point holds GC back.
     let mut manifest = in_progress.manifest;
     let resumed = !manifest.sections.is_empty();
-    let sections = tokio::select! {
-        read = run.read(&manifest, key_modes) => read?,
+    let read = tokio::select! {
+        read = run.read(&manifest, key_modes) => read,
         error = barrier.keep_alive(SAFE_POINT_TTL, RENEW_INTERVAL) => return Err(error),
+    };
+    let sections = match read {
+        Ok(sections) => sections,
+        Err(error) => return Err(run.clean_up(error, barrier).await),
     };
     manifest.extend(sections);
     if manifest.header.keys == KeyForm::Full {
@@ -167,7 +171,7 @@ async fn back_up_locked(
         pairs: manifest.chunks().map(|chunk| chunk.pairs).sum(),
         bytes: manifest.chunks().map(|chunk| chunk.bytes).sum(),
         chunks: manifest.chunks().map(|chunk| chunk.id).collect::<BTreeSet<_>>().len(),
-        new_chunks: run.new_chunks.into_inner(),
+        new_chunks: run.new_chunks.lock().len(),
         warning: deletion_warning(manifest.deleted_after(backup_ts)),
     })
 }
@@ -261,7 +265,8 @@ pub(super) struct Run<'a> {
     rate: Option<Mutex<RateLimiter>>,
     started: Instant,
     next_checkpoint: AtomicUsize,
-    new_chunks: AtomicUsize,
+    /// The chunks that this run has written or is writing. The repository did not have them before.
+    new_chunks: Mutex<Vec<ChunkId>>,
 }
 
 impl Run<'_> {
@@ -294,6 +299,33 @@ impl Run<'_> {
         });
         let read: Vec<Vec<Section>> = read.buffer_unordered(READERS).try_collect().await?;
         Ok(read.into_iter().flatten().collect())
+    }
+
+    /// Abandons the backup if resuming it after `error` would be useless, and returns `error`.
+    async fn clean_up(&self, error: Error, barrier: Barrier) -> Error {
+        let unwanted_chunks = match &error {
+            Error::NoSpace { .. } => std::mem::take(&mut *self.new_chunks.lock()),
+            // A standby that has been closed rejects its earlier snapshots.
+            Error::Cluster(cause)
+                if cause.code() == Code::InvalidRequest
+                    && matches!(self.client.standby_progress().await, Ok(Some(_))) =>
+            {
+                Vec::new()
+            }
+            _ => return error,
+        };
+
+        let remove = async {
+            for id in unwanted_chunks {
+                self.repository.remove_chunk(id).await?;
+            }
+            self.repository.remove_checkpoints(&self.header.name()).await
+        };
+        if let Err(error) = remove.await {
+            tracing::warn!(%error, "cannot remove the files of a failed backup");
+        }
+        barrier.release().await;
+        error
     }
 
     /// Returns the start keys of all regions as sorted user keys.
@@ -444,11 +476,11 @@ impl Run<'_> {
             tokio::task::spawn_blocking(move || (pending.to_chunk(&keyring), pending)).await;
         let (chunk, pending) = hashed.expect("chunk hashing panicked");
         if self.stored_chunks.lock().insert(chunk.id) {
+            self.new_chunks.lock().push(chunk.id);
             let encoded =
                 tokio::task::spawn_blocking(move || chunk::encode(&pending.contents)).await;
             let file = encoded.expect("chunk compression panicked");
             self.repository.put_chunk(chunk.id, file).await?;
-            self.new_chunks.fetch_add(1, Ordering::Relaxed);
         }
         Ok(chunk)
     }

@@ -174,7 +174,7 @@ impl Follower<'_> {
         match error {
             Error::Cluster(error) => !super::retry::is_final(error),
             // A storage that has never worked is probably misconfigured.
-            Error::Storage { .. } => self.log.lock().is_some(),
+            Error::Storage { .. } | Error::NoSpace { .. } => self.log.lock().is_some(),
             _ => false,
         }
     }

@@ -8,8 +8,8 @@ use types::{ClusterId, TimeStamp};
 
 use super::{Repository, barrier::LOG_SAFE_POINT_TTL, repository::REMOVERS};
 use crate::{
-    BaseInfo, Head, Header, Manifest, Result, Timeline,
-    retention::{expired, unreferenced},
+    BaseInfo, Error, Head, Header, Manifest, Result, Timeline,
+    retention::{expired, newest_complete, unreferenced},
 };
 
 /// The summary of a prune.
@@ -30,13 +30,14 @@ pub struct PruneSummary {
 }
 
 /// Removes the backups older than `keep`, and the chunks that no remaining backup references. The
-/// newest backup of each cluster is retained, unless the cluster is in `forgotten`.
+/// newest backup of each cluster and its newest complete one are retained, unless the cluster is in
+/// `forgotten`.
 /// The base and the segments that restore the times within `keep` are retained too.
 ///
 /// # Errors
 /// Returns an error if the repository is locked or the storage fails. If a manifest is unreadable,
 /// the prune fails without removing anything, because it cannot tell which chunks that manifest
-/// references. The same applies to the head of a log.
+/// references. The same applies to the head of a log, and to chunks without any manifest.
 pub fn prune<'a>(
     repository: &'a Repository,
     keep: Duration,
@@ -67,11 +68,26 @@ async fn prune_locked(
         unreadable,
         ..Timeline::default()
     };
-    let bases = timeline.bases_for_window(TimeStamp::compose(oldest_ms, 0));
+    let chunks = repository.chunks().await?;
+    let mut bases = timeline.bases_for_window(TimeStamp::compose(oldest_ms, 0));
+    let complete = newest_complete(&backups, &chunks);
+    bases.extend(complete.into_iter().filter(|backup| !forgotten.contains(&backup.cluster)));
+
+    // A backup writes a checkpoint before its first chunk. So the manifests were lost, or the
+    // repository is still being copied.
+    let checkpoints = repository.checkpoints(None).await?;
+    if backups.is_empty() && checkpoints.is_empty() && !chunks.is_empty() {
+        let detail = "it has chunks but no manifest, so nothing was pruned; put the directory \
+                      `backups` back, or take a new backup";
+        return Err(Error::Corrupt {
+            name: repository.storage().name(),
+            detail: detail.to_owned(),
+        });
+    }
 
     let mut resumable = Vec::new();
     let mut abandoned = Vec::new();
-    for checkpoint in repository.checkpoints(None).await? {
+    for checkpoint in checkpoints {
         if checkpoint.manifest.header.backup_ts.physical_ms() >= oldest_ms {
             resumable.push(checkpoint.manifest);
         } else {
@@ -101,7 +117,7 @@ async fn prune_locked(
     // Binary search is valid here: `pruned.backups` has the same order as `backups`, which is
     // sorted by name.
     backups.retain(|backup| pruned.backups.binary_search(&backup.header.name()).is_err());
-    for id in unreferenced(repository.chunks().await?, backups.iter().chain(&resumable)) {
+    for id in unreferenced(chunks, backups.iter().chain(&resumable)) {
         repository.remove_chunk(id).await?;
         pruned.chunks += 1;
     }

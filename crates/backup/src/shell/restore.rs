@@ -11,7 +11,6 @@ use std::sync::{
 
 use client::{Client, ClusterState, ExpiringPair, Pair, shell::policy::PolicyKind};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
-use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
 
 use super::{
@@ -24,10 +23,11 @@ use super::{
     retry::with_retries,
     scan::{Scanner, Source},
     whole_cluster,
-    write::{write, write_missing},
+    write::{time_for_ttls, write, write_missing},
 };
 use crate::{
     Error, KeySet, Manifest, Result, Target,
+    chunk::check_storable,
     routes::{self, Blocked, Route},
     target::{Changes, Step, changes, steps, within},
 };
@@ -51,6 +51,8 @@ pub struct RestoreOptions {
     pub on_conflict: OnConflict,
     /// How to handle the backup's placement rules.
     pub placement: Placement,
+    /// Whether to restore the data even if the cluster rejects the backup's other policies.
+    pub may_skip_policies: bool,
     /// Whether to only count the changes. The restore still reads and checks all needed chunks.
     pub is_dry_run: bool,
 }
@@ -298,15 +300,21 @@ impl Run<'_> {
         }
         let Run { client, options, .. } = *self;
         let RestoreOptions { on_conflict, placement, .. } = *options;
+        let is_partial = options.keyspace.is_some() || options.target != Target::all();
         let restore = async |wanted, on_conflict| {
-            if options.is_dry_run {
-                policies::check(client, wanted, on_conflict, placement).await
+            let outcome = if options.is_dry_run {
+                policies::check(client, wanted, on_conflict, placement).await?
             } else {
-                policies::restore(client, wanted, on_conflict, placement).await
+                policies::restore(client, wanted, on_conflict, placement).await?
+            };
+            match outcome.skipped {
+                Some(reason) if !is_partial && !options.may_skip_policies => {
+                    Err(Error::PoliciesRejected(reason))
+                }
+                _ => Ok(outcome),
             }
         };
 
-        let is_partial = options.keyspace.is_some() || options.target != Target::all();
         if !is_partial && routes.iter().all(|route| route.target.from == route.target.to) {
             return restore(&manifest.policies, on_conflict).await;
         }
@@ -346,8 +354,7 @@ impl Run<'_> {
     /// clipped step may contain none of its chunk's keys.
     async fn first_key(&self, steps: impl IntoIterator<Item = &Step>) -> Result<Option<Bytes>> {
         for step in steps {
-            if let Some(pair) = self.expected_pairs(step, &Target::all()).await?.into_iter().next()
-            {
+            if let Some(pair) = self.source_pairs(step).await?.into_iter().next() {
                 return Ok(Some(pair.key));
             }
         }
@@ -366,7 +373,9 @@ impl Run<'_> {
         let mut expected = None;
 
         while let Some(page) = scanner.next().await? {
-            if pass == Pass::Check && page.pairs.is_empty() {
+            // A key with a prefix of another length may be too long or empty.
+            if pass == Pass::Check && page.pairs.is_empty() && target.from.len() == target.to.len()
+            {
                 continue;
             }
 
@@ -382,7 +391,8 @@ impl Run<'_> {
             let in_page: Vec<_> = std::iter::from_fn(|| expected.next_if(is_before)).collect();
             let read = in_page.len() as u64;
 
-            let changes = changes(in_page, &page.pairs, RealClock::new().wall_ms());
+            let now_ms = time_for_ttls(self.client, &in_page).await?;
+            let changes = changes(in_page, &page.pairs, now_ms);
             if self.options.on_conflict == OnConflict::Fail
                 && let Some(key) = changes.conflict
             {
@@ -398,8 +408,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the backup's pairs in the step's range, with their keys rewritten by `target`.
-    async fn expected_pairs(&self, step: &Step, target: &Target) -> Result<Vec<ExpiringPair>> {
+    /// Returns the backup's pairs in the step's range.
+    async fn source_pairs(&self, step: &Step) -> Result<Vec<ExpiringPair>> {
         let mut pairs = match &step.chunk {
             Some(chunk) => self.repository.pairs(chunk).await?,
             None => Vec::new(),
@@ -413,12 +423,16 @@ impl Run<'_> {
                 tokio::task::spawn_blocking(move || overlay.apply(key_set, &range, pairs));
             pairs = applied.await.expect("applying the log panicked")?;
         }
+        Ok(pairs)
+    }
 
-        let rewritten = pairs.into_iter().filter_map(|pair| {
+    /// Like [`Run::source_pairs`], with the keys rewritten by `target`. Fails if a pair does not fit.
+    async fn expected_pairs(&self, step: &Step, target: &Target) -> Result<Vec<ExpiringPair>> {
+        let rewritten = self.source_pairs(step).await?.into_iter().filter_map(|pair| {
             let key = target.key(&pair.key)?;
             Some(ExpiringPair { key, ..pair })
         });
-        Ok(rewritten.collect())
+        rewritten.map(|pair| check_storable(step.key_set, &pair).map(|()| pair)).collect()
     }
 
     /// Applies `changes` to one scanned page of the cluster. `existing` holds the pairs that the

@@ -11,13 +11,17 @@ use futures_util::{
     future::{BoxFuture, ready},
 };
 use runtime::{Fs, fs::FileLock, real::RealFs};
-use types::Bytes;
+use types::{Bytes, limits};
 
-use super::repository::WriteLock;
-use crate::{Error, Result};
+use super::repository::{CHUNKS, SEGMENTS, WriteLock, is_backup_name};
+use crate::{ChunkId, Error, Result};
 
 /// The file name suffix of temporary files that are still being written.
 const TEMP_SUFFIX: &str = ".tmp";
+
+/// The free space that a backup leaves on a small disk. It covers a store's reserve, its Raft log and
+/// the output of a compaction.
+const SMALL_DISK_FREE_BYTES: u64 = 4 * limits::DISK_RESERVE_BYTES;
 
 /// Named files in a directory or an object store. Names have the form `directory/file`.
 pub trait Storage: fmt::Debug + Send + Sync {
@@ -94,6 +98,8 @@ pub struct LocalStorage {
     fs: Arc<dyn Fs>,
     root: PathBuf,
     lock: WriteLock,
+    /// Overrides [`default_free_bytes`].
+    free_bytes_min: Option<u64>,
 }
 
 impl LocalStorage {
@@ -104,7 +110,24 @@ impl LocalStorage {
 
     /// Creates a storage backend rooted at `root` on the file system `fs`.
     pub fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
-        LocalStorage { fs, root: root.into(), lock: WriteLock::BACKUP }
+        LocalStorage { fs, root: root.into(), lock: WriteLock::BACKUP, free_bytes_min: None }
+    }
+
+    /// Sets the space that chunks and segments must leave free. The default is enough for a store on
+    /// the same disk.
+    #[must_use]
+    pub fn with_free_bytes_min(self, bytes: u64) -> LocalStorage {
+        LocalStorage { free_bytes_min: Some(bytes), ..self }
+    }
+
+    /// Returns [`Error::NoSpace`] unless the disk can spare `bytes`.
+    async fn check_space(&self, bytes: u64) -> Result<()> {
+        let (capacity, free_bytes) = self.run("", |fs, path| Ok(fs.space(path))).await?;
+        let free_bytes_min = self.free_bytes_min.unwrap_or_else(|| default_free_bytes(capacity));
+        if capacity > 0 && free_bytes < free_bytes_min.saturating_add(bytes) {
+            return Err(Error::NoSpace { name: self.name(), free_bytes, free_bytes_min });
+        }
+        Ok(())
     }
 
     /// Runs `work` on the blocking thread pool, passing it the full path of the file `name`.
@@ -124,6 +147,20 @@ impl LocalStorage {
         }
         .boxed()
     }
+}
+
+/// Returns the free space below which the scheduler would count a store on a disk of `capacity` as
+/// low on space. That happens long before the store rejects writes.
+fn default_free_bytes(capacity: u64) -> u64 {
+    (capacity / 5).clamp(SMALL_DISK_FREE_BYTES, limits::LOW_SPACE_BYTES).min(capacity / 2)
+}
+
+/// Returns whether `name` is the temporary file of a write to a repository. Other programs may have
+/// directories with the same names, such as `logs`.
+fn is_own_temporary(name: &str) -> bool {
+    let Some(name) = name.strip_suffix(TEMP_SUFFIX) else { return false };
+    let stem = name.split_once('.').map_or(name, |(stem, _)| stem);
+    is_backup_name(stem) || name.parse::<ChunkId>().is_ok()
 }
 
 /// Lists the file names in a directory. A missing directory is treated as empty.
@@ -155,10 +192,18 @@ impl Storage for LocalStorage {
     }
 
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>> {
-        self.run(name, move |fs, path| {
-            create_dir_durably(fs, path.parent().unwrap_or(path))?;
-            fs.replace(path, &bytes)
-        })
+        async move {
+            // The other files are small, and a repair must be able to write them.
+            if name.split_once('/').is_some_and(|(dir, _)| [CHUNKS, SEGMENTS].contains(&dir)) {
+                self.check_space(bytes.len() as u64).await?;
+            }
+            let write = move |fs: &dyn Fs, path: &Path| {
+                create_dir_durably(fs, path.parent().unwrap_or(path))?;
+                fs.replace(path, &bytes)
+            };
+            self.run(name, write).await
+        }
+        .boxed()
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>>> {
@@ -206,7 +251,7 @@ impl Storage for LocalStorage {
             for dir in dirs.iter().filter(|_| lock.is_some()) {
                 let dir = path.with_file_name(dir);
                 fs.make_private(&dir);
-                for name in names(fs, &dir)?.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
+                for name in names(fs, &dir)?.iter().filter(|name| is_own_temporary(name)) {
                     fs.remove(&dir.join(name))?;
                 }
             }

@@ -1,13 +1,13 @@
 //! Tests for format compatibility and crash safety of a repository in a local directory.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{ExpiringPair, Keyspace, KeyspaceState};
 use encryption::{Keyring, MasterKeys};
 use runtime::{Fs as _, Rng, sim::SimFs};
 use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, parse};
 
-use super::{LocalStorage, Progress, Repository, verify};
+use super::{LocalStorage, Progress, Repository, prune, verify};
 use crate::{
     Error, Header, KeyForm, KeySet, Manifest, Result, Section, chunk,
     chunker::{Chunker, PendingChunk},
@@ -90,7 +90,7 @@ fn golden() -> Vec<(&'static str, Vec<u8>)> {
 async fn format_1_matches_golden_files() {
     let disk = SimFs::new();
     for (name, bytes) in golden() {
-        let path = std::path::Path::new("/b").join(name);
+        let path = Path::new("/b").join(name);
         disk.create_dir_all(path.parent().unwrap()).unwrap();
         disk.open(&path).unwrap().write_all_at(&bytes, 0).unwrap();
     }
@@ -243,7 +243,7 @@ async fn wrong_key_is_not_damage() {
     // The files of a repository that has lost its keys do not count as damaged either.
     let lost = disk.kill();
     for name in super::keys::KEY_FILES {
-        lost.remove(&std::path::Path::new("/b").join(name)).unwrap();
+        lost.remove(&Path::new("/b").join(name)).unwrap();
     }
     for masters in [&masters, &MasterKeys::default()] {
         assert!(matches!(damaged(&lost, masters).await, Err(Error::Key { .. })));
@@ -288,4 +288,89 @@ async fn encryption_and_rotation_survive_power_loss() {
             break;
         }
     }
+}
+
+#[tokio::test]
+async fn chunks_and_segments_leave_space_for_a_store() {
+    const MIB: usize = 1 << 20;
+    let disk = SimFs::new();
+    disk.set_capacity(Some(4 * MIB as u64));
+    let repository = repository_on(&disk);
+    repository.write("pieces/first", vec![0; MIB]).await.unwrap();
+
+    for name in ["pieces/second", "segments/second"] {
+        let written = repository.write(name, vec![0; MIB + 1]).await;
+        assert!(matches!(written, Err(Error::NoSpace { .. })), "{written:?}");
+    }
+    assert_eq!(disk.used_bytes(), MIB as u64);
+
+    let dedicated = LocalStorage::with_fs(Arc::new(disk.clone()), "/b").with_free_bytes_min(0);
+    Repository::new(Arc::new(dedicated)).write("pieces/second", vec![0; 2 * MIB]).await.unwrap();
+}
+
+#[tokio::test]
+async fn prune_keeps_the_newest_backup_that_has_all_its_chunks() {
+    let repository = repository_on(&SimFs::new());
+    write(&repository).await.unwrap();
+    let names = repository.names().await.unwrap();
+    let newest = repository.manifest(&names[1]).await.unwrap();
+    repository.remove_chunk(newest.chunks().next().unwrap().id).await.unwrap();
+
+    assert_eq!(prune(&repository, Duration::ZERO, &[]).await.unwrap().remaining, 2);
+    assert_eq!(verify(&repository, &names[..1], &Progress::default()).await.unwrap().corrupt, []);
+}
+
+#[tokio::test]
+async fn prune_keeps_the_chunks_if_all_manifests_are_missing() {
+    let repository = repository_on(&SimFs::new());
+    write(&repository).await.unwrap();
+    for name in repository.names().await.unwrap() {
+        repository.remove_manifest(&name).await.unwrap();
+    }
+
+    assert!(matches!(prune(&repository, Duration::ZERO, &[]).await, Err(Error::Corrupt { .. })));
+    assert_eq!(repository.chunks().await.unwrap().len(), 3);
+}
+
+#[tokio::test]
+async fn writer_removes_only_its_own_temporary_files() {
+    let disk = SimFs::new();
+    let repository = repository_on(&disk);
+    let chunk = format!("pieces/{}.tmp", "0".repeat(64));
+    let files = [
+        ("backups/mail.tmp", true),
+        ("pieces/1.tmp", true),
+        ("unfinished/20260131-081500-123.4.tmp", false),
+        (&chunk, false),
+    ];
+    for (name, _) in files {
+        repository.write(name, vec![1]).await.unwrap();
+    }
+
+    write(&repository).await.unwrap();
+    for (name, is_kept) in files {
+        assert_eq!(disk.exists(&Path::new("/b").join(name)).unwrap(), is_kept, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn verify_rejects_a_pair_that_no_cluster_accepts() {
+    let repository = repository_on(&SimFs::new());
+    let mut chunker = Chunker::new(&Keyring::default(), "".into());
+    let key = vec![b'k'; types::limits::KEY_BYTES_MAX + 1].into();
+    assert_eq!(chunker.push(&ExpiringPair { key, value: "v".into(), expire_at_ms: None }), None);
+    let pending = chunker.finish().unwrap();
+    let chunks = vec![pending.to_chunk(repository.keyring())];
+    repository.put_chunk(chunks[0].id, chunk::encode(&pending.contents)).await.unwrap();
+    let mut manifest = Manifest::new(Header::new(ClusterId(1), ApiMode::V1, TimeStamp(1)));
+    manifest.extend([Section {
+        key_set: KeySet::Txn,
+        range: KeyRange::all(),
+        read_at_ms: 0,
+        chunks,
+    }]);
+    repository.put_manifest(&manifest).await.unwrap();
+
+    let error = verify(&repository, &[manifest.header.name()], &Progress::default()).await;
+    assert_eq!(error.unwrap_err().code(), types::Code::KeyTooLarge);
 }

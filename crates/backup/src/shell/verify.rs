@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, future::LocalBoxFuture, stream};
 
 use super::{Progress, Repository};
-use crate::{Chunk, ChunkId, Error, Result};
+use crate::{Chunk, ChunkId, Error, KeySet, Result, chunk::check_storable};
 
 /// The number of chunks read concurrently.
 const READERS: usize = 4;
@@ -37,7 +37,8 @@ pub struct VerifySummary {
 /// Reads and validates the manifests and chunks of `backups`.
 ///
 /// # Errors
-/// Returns an error if the storage cannot be read or a file was written by a newer version.
+/// Returns an error if the storage cannot be read, a file was written by a newer version, or no
+/// cluster would accept a pair.
 /// Corruption is reported in the summary, not as an error.
 pub fn verify<'a>(
     repository: &'a Repository,
@@ -90,8 +91,10 @@ impl Run<'_> {
         }
 
         // Backups share chunks, so read each chunk only once.
-        let mut chunks: BTreeMap<ChunkId, &Chunk> = BTreeMap::new();
-        chunks.extend(manifest.chunks().map(|chunk| (chunk.id, chunk)));
+        let mut chunks: BTreeMap<ChunkId, (KeySet, &Chunk)> = BTreeMap::new();
+        for section in &manifest.sections {
+            chunks.extend(section.chunks.iter().map(|chunk| (chunk.id, (section.key_set, chunk))));
+        }
         let mut unread = Vec::new();
         for (id, chunk) in chunks {
             match read.get(&id) {
@@ -102,8 +105,14 @@ impl Run<'_> {
         }
 
         progress.add_steps(unread.len());
-        let results =
-            stream::iter(unread).map(async |chunk| (chunk, repository.pairs(chunk).await.err()));
+        // A partial backup can have the empty key, which a restore puts into a keyspace.
+        let check = async |key_set, chunk| {
+            let pairs = repository.pairs(chunk).await?;
+            let mut pairs = pairs.iter().filter(|pair| !pair.key.is_empty());
+            pairs.try_for_each(|pair| check_storable(key_set, pair))
+        };
+        let results = stream::iter(unread)
+            .map(async |(key_set, chunk)| (chunk, check(key_set, chunk).await.err()));
         let mut results = results.buffer_unordered(READERS);
         while let Some((chunk, error)) = results.next().await {
             progress.finish_step();

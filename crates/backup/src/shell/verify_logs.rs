@@ -3,7 +3,7 @@
 use futures_util::future::LocalBoxFuture;
 
 use super::{Progress, Repository, log::SegmentReader};
-use crate::{Error, Head, Header, Result};
+use crate::{Error, Head, Header, Result, chunk::check_storable, log::Change};
 
 /// The summary of a verification of logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,7 +63,13 @@ async fn verify_from(
     let mut corrupt = Vec::new();
     for _ in 0..segments {
         match reader.next().await {
-            Ok(_) => {}
+            Ok(segment) => {
+                for record in segment.iter().flat_map(|segment| &segment.records) {
+                    if let Change::Put(pair) = &record.change {
+                        check_storable(record.key_set, pair)?;
+                    }
+                }
+            }
             Err(error @ Error::Corrupt { .. }) => corrupt.push(error),
             Err(error) => return Err(error),
         }

@@ -6,6 +6,7 @@
 mod follow;
 mod intervals;
 mod list;
+mod plaintext;
 mod point;
 mod progress;
 mod restore;
@@ -20,11 +21,12 @@ use std::{
 };
 
 use backup::{
-    BackupOptions, BackupSummary, BackupType, LocalStorage, ObjectStorage, Progress, Repository,
-    S3_SCHEME, Storage, back_up, prune,
+    BackupOptions, BackupSummary, BackupType, LocalStorage, ObjectStorage, Progress, PruneSummary,
+    Repository, S3_SCHEME, Storage, back_up, prune,
 };
 use clap::{Args, Subcommand};
 use encryption::MasterKeys;
+use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
 use types::{ClusterId, Code, parse::ByteSize};
 
@@ -35,6 +37,7 @@ use super::{
     term::Term,
 };
 
+use plaintext::PlaintextGuard;
 use progress::with_progress_bar;
 pub(super) use restore::{RestoreArgs, run as restore};
 
@@ -47,7 +50,7 @@ pub(super) use restore::{RestoreArgs, run as restore};
          stopped\n  tinykv backup list /mnt/backups              list the backups\n  tinykv \
          backup verify /mnt/backups            check that the backups are intact\n  tinykv backup \
          prune /mnt/backups --keep 7d   remove backups older than seven days\n  tinykv restore \
-         /mnt/backups                  restore the newest backup\n\n\
+         /mnt/backups                  restore everything that was saved\n\n\
          All of these commands also accept s3://BUCKET/PREFIX, for S3 or an S3-compatible object \
          store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
          from the variables for a web identity or for container credentials. They read \
@@ -65,6 +68,17 @@ pub(super) struct BackupArgs {
     /// Limit the read throughput to this many bytes per second, e.g. 50MiB. 0 means unlimited.
     #[arg(long, value_name = "SIZE")]
     rate: Option<ByteSize>,
+    /// Afterwards, remove the backups that are older than this, e.g. 7d. If the disk is too full for
+    /// the backup, remove them first.
+    #[arg(long, value_name = "DURATION", value_parser = parse_keep, conflicts_with = "follow")]
+    keep: Option<Duration>,
+    /// Fail rather than leave less free space on the directory's disk, which a store may share
+    /// [default: a fifth of the disk, from 256MiB to 8GiB].
+    #[arg(long, value_name = "SIZE", env = "TINYKV_BACKUP_MIN_FREE")]
+    min_free: Option<ByteSize>,
+    /// Allow a backup without a key, even if the cluster is encrypted at rest.
+    #[arg(long, env = "TINYKV_BACKUP_PLAINTEXT")]
+    plaintext: bool,
     #[command(flatten)]
     key: KeyFile,
     #[command(flatten)]
@@ -137,45 +151,39 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
     let options = BackupOptions { bytes_per_second };
     let keys = &args.key.read()?;
 
-    let text = match (args.action, args.dir) {
+    match (&args.action, &args.dir) {
         (Some(Action::List { dir, intervals: true }), _) => {
-            return list::print_intervals(global, &existing_repository(&dir, keys)?, "");
+            list::print_intervals(global, &existing_repository(dir, keys)?, "")
         }
-        (Some(Action::List { dir, .. }), _) => {
-            return list::run(global, &existing_repository(&dir, keys)?);
-        }
-        (Some(Action::Verify(args)), _) => return verify::run(global, &args, keys),
+        (Some(Action::List { dir, .. }), _) => list::run(global, &existing_repository(dir, keys)?),
+        (Some(Action::Verify(args)), _) => verify::run(global, args, keys),
         (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
-            let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
-            prune_backups(global, &existing_repository(&dir, keys)?, keep, &forgotten)?
-        }
-        (None, Some(dir)) if args.continuous.follow => {
-            return follow::run(
-                global,
-                &repository_for_backup(&dir, keys)?,
-                &args.continuous,
-                options,
-            );
+            let forgotten: Vec<ClusterId> = forget_cluster.iter().copied().map(ClusterId).collect();
+            let repository = existing_repository(dir, keys)?;
+            block_on(prune_backups(global, &repository, *keep, &forgotten)).map(drop)
         }
         (None, Some(dir)) => {
-            let repository = repository_for_backup(&dir, keys)?;
-            show(&create_backup(global, &repository, options)?, global.output)
+            let open = || storage_with_free_space(dir, args.min_free);
+            let opened = block_on(async { Ok(Repository::open_for_backup(open()?, keys).await?) })?;
+            let repository = opened.with_storage(open()?);
+            let guard = PlaintextGuard::new(&repository, &args);
+            if args.continuous.follow {
+                return follow::run(global, &repository, &args.continuous, options, guard);
+            }
+            block_on(back_up_and_prune(global, &repository, options, guard, args.keep))
         }
-        (None, None) => {
-            return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX"));
-        }
-    };
-    Ok(io::stdout().lock().write_all(text.as_bytes())?)
+        (None, None) => Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX")),
+    }
 }
 
-/// Removes the backups that are older than `keep`, and returns the text to print.
-fn prune_backups(
+/// Removes the backups that are older than `keep`, and prints a summary.
+async fn prune_backups(
     global: &Global,
     repository: &Repository,
     keep: Duration,
     forgotten: &[ClusterId],
-) -> Result<String, CliError> {
-    let pruned = block_on(async { Ok(prune(repository, keep, forgotten).await?) })?;
+) -> Result<PruneSummary, CliError> {
+    let pruned = prune(repository, keep, forgotten).await?;
 
     for name in &pruned.in_use {
         output::warn(global, &format!("kept backup {name}: a restore or verify is reading it"));
@@ -188,40 +196,74 @@ fn prune_backups(
         output::warn(global, &message);
     }
 
-    if global.output == Format::Json {
+    io::stdout().lock().write_all(show_pruned(&pruned, global.output).as_bytes())?;
+    Ok(pruned)
+}
+
+fn show_pruned(pruned: &PruneSummary, format: Format) -> String {
+    if format == Format::Json {
         let summary = json!({
             "removed": pruned.backups,
             "pieces": pruned.chunks,
             "left": pruned.remaining,
             "in_use": pruned.in_use,
         });
-        return Ok(json_with_segments(summary, pruned.segments));
+        return json_with_segments(summary, pruned.segments);
     }
     let segments = segments_clause(pruned.segments);
-    Ok(format!(
+    format!(
         "removed {}{segments} and {}; {} left\n",
         count(pruned.backups.len(), "backup"),
-        count(pruned.chunks, Term::CHUNK.text(global.output)),
+        count(pruned.chunks, Term::CHUNK.text(format)),
         count(pruned.remaining, "backup")
-    ))
+    )
 }
 
-fn create_backup(
+/// Takes a backup, and then removes those older than `keep`. If the disk is too full, prunes anyway
+/// and tries again. After any other failure, the old backups are worth more than their space.
+async fn back_up_and_prune(
     global: &Global,
     repository: &Repository,
     options: BackupOptions,
-) -> Result<BackupSummary, CliError> {
-    block_on(async {
-        let client = connect(global).await?;
-        warn_if_plaintext(global, &client, repository).await;
+    guard: PlaintextGuard,
+    keep: Option<Duration>,
+) -> Result<(), CliError> {
+    let client = connect(global).await?;
+    guard.check(&client).await?;
+    let attempt = async || {
         let progress = Progress::default();
         let work = back_up(&client, repository, &options, &progress);
-        let summary = with_progress_bar(global, "backup", &progress, work).await?;
-        if let Some(warning) = &summary.warning {
-            output::warn(global, warning);
+        with_progress_bar(global, "backup", &progress, work).await
+    };
+
+    // The backups are dated by the cluster, so a fast clock on this machine must not expire them.
+    let keep = match keep {
+        Some(keep) => {
+            let cluster_now = Duration::from_millis(client.timestamp().await?.physical_ms());
+            Some(keep.saturating_add(RealClock::new().wall().saturating_sub(cluster_now)))
         }
-        Ok(summary)
-    })
+        None => None,
+    };
+
+    let summary = match (attempt().await, keep) {
+        (Err(error @ backup::Error::NoSpace { .. }), Some(keep)) => {
+            match prune_backups(global, repository, keep, &[]).await {
+                Ok(pruned) if pruned.chunks + pruned.segments > 0 => attempt().await?,
+                Ok(_) => return Err(error.into()),
+                Err(other) => return Err(CliError::from(error).and(other)),
+            }
+        }
+        (result, _) => result?,
+    };
+    if let Some(warning) = &summary.warning {
+        output::warn(global, warning);
+    }
+    io::stdout().lock().write_all(show(&summary, global.output).as_bytes())?;
+
+    if let Some(keep) = keep {
+        prune_backups(global, repository, keep, &[]).await?;
+    }
+    Ok(())
 }
 
 fn show(summary: &BackupSummary, format: Format) -> String {
@@ -264,20 +306,6 @@ fn show(summary: &BackupSummary, format: Format) -> String {
             text + "\n"
         }
     }
-}
-
-/// Prints a warning if a cluster that is encrypted at rest is backed up without a key.
-async fn warn_if_plaintext(global: &Global, client: &client::Client, repository: &Repository) {
-    if repository.is_encrypted() {
-        return;
-    }
-    let reason = match client.admin().find::<health::Faults>("/pd/api/v1/faults").await {
-        Ok(Some(faults)) if faults.encryption.is_some() => "is encrypted at rest".to_owned(),
-        Ok(_) => return,
-        Err(error) => format!("may be encrypted at rest (cannot check: {error})"),
-    };
-    let remedy = "back up to a new location with --key-file or TINYKV_BACKUP_KEY_FILE";
-    output::warn(global, &format!("this backup is plaintext, but the cluster {reason}; {remedy}"));
 }
 
 /// Prints a warning if the backup is of an API v2 cluster but contains only the keyspace `DEFAULT`.
@@ -335,17 +363,21 @@ fn repository(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
     Ok(opened.with_storage(storage(dir)?))
 }
 
-/// Opens the backup repository at `dir`, and encrypts it if it is new and there is a key.
-fn repository_for_backup(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
-    let opened = block_on(async { Ok(Repository::open_for_backup(storage(dir)?, keys).await?) })?;
-    Ok(opened.with_storage(storage(dir)?))
-}
-
 /// Returns the storage at `dir`, which is a local directory or an S3 URL. The connections of an S3
 /// client belong to one async runtime, so each runtime needs its own storage.
 pub(super) fn storage(dir: &Path) -> Result<Arc<dyn Storage>, CliError> {
+    storage_with_free_space(dir, None)
+}
+
+fn storage_with_free_space(
+    dir: &Path,
+    min_free: Option<ByteSize>,
+) -> Result<Arc<dyn Storage>, CliError> {
     let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
-        None => Arc::new(LocalStorage::new(dir)),
+        None => match min_free {
+            Some(size) => Arc::new(LocalStorage::new(dir).with_free_bytes_min(size.bytes())),
+            None => Arc::new(LocalStorage::new(dir)),
+        },
         Some(text) if text.starts_with(S3_SCHEME) => {
             Arc::new(ObjectStorage::s3(text, |name| std::env::var(name).ok())?)
         }
@@ -376,6 +408,16 @@ impl From<backup::Error> for CliError {
                          AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then rerun the command",
                     )
             }
+            backup::Error::NoSpace { .. } => CliError::new(error.code(), error.to_string())
+                .with_cause("A store on the same disk would run out of space, and reject writes.")
+                .with_remedy(
+                    "prune old backups, or back up to another disk; if no store uses this disk, \
+                     lower --min-free",
+                ),
+            backup::Error::PoliciesRejected(_) => CliError::new(error.code(), error.to_string())
+                .with_cause("They need the role admin. No data was written.")
+                .with_remedy("use an admin's certificate, or add --skip-rejected-policies")
+                .with_exit(Exit::Refused),
             backup::Error::Key { .. } => CliError::new(error.code(), error.to_string())
                 .with_cause("The key does not match the repository. This is not a sign of damage.")
                 .with_remedy("pass the repository's key file with --key-file, if it has one"),

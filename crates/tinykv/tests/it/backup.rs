@@ -1,6 +1,9 @@
 //! Tests for backing up live clusters and restoring the backups into new ones.
 #![cfg(feature = "cli")]
 
+mod defaults;
+mod large_values;
+
 use std::{
     path::{Path, PathBuf},
     process::Command,

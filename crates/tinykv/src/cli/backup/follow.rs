@@ -13,7 +13,7 @@ use tokio::{
     sync::Notify,
 };
 
-use super::{CliError, Format, Global, connect, output, parse_keep, show};
+use super::{CliError, Format, Global, PlaintextGuard, connect, output, parse_keep, show};
 
 /// The longest time between segments. It is far below the TTL of the backup's GC barrier.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -49,6 +49,7 @@ pub(super) fn run(
     repository: &Repository,
     args: &FollowArgs,
     backup: BackupOptions,
+    guard: PlaintextGuard,
 ) -> Result<(), CliError> {
     let defaults = FollowOptions::default();
     let options = FollowOptions {
@@ -61,12 +62,13 @@ pub(super) fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = connect(global).await?;
-        super::warn_if_plaintext(global, &client, repository).await;
+        guard.check(&client).await?;
         let stop = Notify::new();
         let report = |notice| report(global, notice);
         tokio::select! {
             result = follow(&client, repository, &options, &report, stop.notified()) => result.map_err(explain),
             result = handle_signals(global, &stop) => result,
+            error = guard.watch(&client) => Err(error),
         }
     })
 }

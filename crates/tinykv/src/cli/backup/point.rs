@@ -18,21 +18,29 @@ const RAW_LAG_MAX_MS: u64 = 20_000;
 
 /// The value of `--at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// Everything that was saved, in a backup or in a log.
+    Latest,
+    Time(Time),
+}
+
+/// A moment within a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Time {
     At(TimeStamp),
     /// A wall-clock time, in the form of a timestamp.
     Wall(TimeStamp),
     Ago(Duration),
-    Latest,
 }
 
-pub(super) fn parse_time(text: &str) -> Result<Time, &'static str> {
+pub(super) fn parse_choice(text: &str) -> Result<Choice, &'static str> {
+    if text.trim() == "latest" { Ok(Choice::Latest) } else { parse_time(text).map(Choice::Time) }
+}
+
+fn parse_time(text: &str) -> Result<Time, &'static str> {
     const EXPECTED: &str = "expected a time with a zone such as 2026-01-31T14:02:00Z, an 18-digit \
                             timestamp, a duration ago such as 10m, or latest";
     let text = text.trim();
-    if text == "latest" {
-        return Ok(Time::Latest);
-    }
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         let ms = u64::try_from(time.as_millisecond()).unwrap_or(0);
         return Ok(Time::Wall(TimeStamp(ms.saturating_mul(LOGICAL_END))));
@@ -61,13 +69,11 @@ pub(super) async fn find(
     let mut intervals = timeline.intervals();
     intervals.retain(|interval| cluster.is_none_or(|id| id == interval.log.cluster));
 
-    let containing = |ts: TimeStamp| {
-        let found = intervals.iter().filter(|it| (it.first_ts..=it.last_ts).contains(&ts));
-        (ts, found.copied().collect::<Vec<_>>())
-    };
     let (ts, found) = match time {
-        Time::At(ts) => containing(ts),
-        Time::Latest => containing(latest(repository, &intervals).await?),
+        Time::At(ts) => {
+            intervals.retain(|it| (it.first_ts..=it.last_ts).contains(&ts));
+            (ts, intervals)
+        }
         Time::Wall(wall) => timeline.locate(&intervals, wall)?,
         Time::Ago(ago) => {
             let wall = TimeStamp::compose(now.saturating_sub(ago).as_millis() as u64, 0);
@@ -85,34 +91,61 @@ pub(super) async fn find(
     }
     let wall = format_time(wall.unwrap_or(ts));
 
-    let newest = timeline.bases.iter().rfind(|base| base.header.cluster == point.base.cluster);
-    if time == Time::Latest
-        && let Some(newer) = newest.filter(|base| base.header.backup_ts > ts)
-    {
-        let name = newer.header.name();
-        output::warn(
-            global,
-            &format!("backup {name} is newer than the last checkpoint; omit --at to restore it"),
-        );
-    }
-    if time != Time::At(ts) && time != Time::Wall(ts) && !global.quiet {
-        eprintln!("restoring to {wall}; if interrupted, resume with --at {}", ts.0);
+    if time != Time::At(ts) && time != Time::Wall(ts) {
+        show_how_to_resume(global, &wall, ts);
     }
     Ok((point, wall))
 }
 
-async fn latest(repository: &Repository, intervals: &[Interval]) -> Result<TimeStamp, CliError> {
-    check_one_cluster(intervals)?;
+/// Returns the last restorable checkpoint of the cluster of `backup`, and its formatted wall-clock
+/// time. Returns `None` if `backup` is newer. Fails if an unreadable log may have later changes.
+pub(super) async fn latest_after(
+    global: &Global,
+    repository: &Repository,
+    backup: &Header,
+) -> Result<Option<(RestorePoint, String)>, CliError> {
+    let timeline = repository.timeline().await?;
+    let is_of_cluster = |log: &Header| log.cluster == backup.cluster;
+    let interval = timeline.intervals().into_iter().rfind(|it| is_of_cluster(&it.log));
+    let newest = timeline.heads.iter().rfind(|head| is_of_cluster(&head.header));
 
-    let Some(newest) = intervals.last() else {
-        let missing = Error::NotRestorable("the repository has no restorable interval".to_owned());
-        let lost = repository.lost_heads().await?.pop();
-        return Err(lost.map_or(missing, |(_, error)| error).into());
+    let checked = match newest {
+        Some(head) => repository.check_newer_heads(&head.header.name()).await,
+        None => repository.lost_heads().await?.pop().map_or(Ok(()), |(_, error)| Err(error)),
     };
+    checked.map_err(|error| match error {
+        Error::Corrupt { .. } => CliError::from(error)
+            .with_cause("The log may have the latest changes. Nothing was restored.")
+            .with_remedy(
+                "repair it with `tinykv backup verify DIR --remove-damaged`, or choose earlier data \
+                 with --backup or --at",
+            ),
+        error => error.into(),
+    })?;
 
-    // A newer log without a head may hold later changes.
-    repository.check_newer_heads(&newest.log.name()).await?;
-    Ok(newest.last_ts)
+    let ts = interval.map_or(backup.backup_ts, |it| it.last_ts.max(backup.backup_ts));
+    if let Some(head) = newest.filter(|head| head.checkpoint > ts) {
+        let message = format!(
+            "the changes up to {} cannot be restored, because log {} has no complete base",
+            format_time(head.checkpoint),
+            head.header.name()
+        );
+        output::warn(global, &message);
+    }
+    if ts == backup.backup_ts {
+        return Ok(None);
+    }
+
+    let point = timeline.point(Some(backup.cluster), ts)?;
+    let wall = format_time(timeline.time_of(&point.head.header, ts).unwrap_or(ts));
+    show_how_to_resume(global, &wall, ts);
+    Ok(Some((point, wall)))
+}
+
+fn show_how_to_resume(global: &Global, wall: &str, ts: TimeStamp) {
+    if !global.quiet {
+        eprintln!("restoring to {wall}; if interrupted, resume with --at {}", ts.0);
+    }
 }
 
 fn check_one_cluster(intervals: &[Interval]) -> Result<(), CliError> {
@@ -137,26 +170,6 @@ pub(super) fn warn_if_raw_lags(global: &Global, ts: TimeStamp, complete_ts: Time
             format_time(complete_ts)
         );
         output::warn(global, &message);
-    }
-}
-
-/// Warns if a restore of `backup` leaves out changes that a log has.
-pub(super) async fn warn_if_log_is_newer(
-    global: &Global,
-    repository: &Repository,
-    backup: &Header,
-) {
-    let heads = match repository.heads().await {
-        Ok((heads, _)) => heads,
-        Err(error) => return output::warn(global, &format!("cannot read the logs: {error}")),
-    };
-    let newest = heads.iter().rfind(|head| head.header.cluster == backup.cluster);
-    if let Some(head) = newest.filter(|head| head.checkpoint > backup.backup_ts) {
-        let time = format_time(head.checkpoint);
-        output::warn(
-            global,
-            &format!("the repository has changes up to {time}; add --at latest to restore them"),
-        );
     }
 }
 

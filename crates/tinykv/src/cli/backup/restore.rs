@@ -15,7 +15,7 @@ use types::Code;
 
 use super::{
     CliError, Format, Global, block_on, connect, keys,
-    point::{self, Time, parse_time},
+    point::{self, Choice, parse_choice},
     repository, warn_if_partial, with_progress_bar,
 };
 use crate::cli::{
@@ -29,8 +29,8 @@ use crate::cli::{
 /// Arguments for `tinykv restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore the \
-         newest backup into an empty cluster\n  tinykv restore /mnt/backups \
+    after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore \
+         everything that was saved into an empty cluster\n  tinykv restore /mnt/backups \
          --only-missing --dry-run         test a backup, and change nothing\n  tinykv \
          restore /mnt/backups --keyspace shop                  restore one keyspace\n  tinykv \
          restore /mnt/backups --backup 20260131                restore the newest backup of that \
@@ -46,13 +46,14 @@ pub(in crate::cli) struct RestoreArgs {
     /// Directory or s3://BUCKET/PREFIX that contains the backups.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Restore the newest backup whose name starts with NAME [default: the newest backup].
+    /// Restore the newest backup whose name starts with NAME, without the later changes of a
+    /// continuous backup.
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Restore the data as of TIME, from a continuous backup. TIME is an RFC 3339 time such as
-    /// 2026-01-31T14:02:00Z, a timestamp, a duration ago such as 10m, or "latest".
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true, conflicts_with = "backup")]
-    at: Option<Time>,
+    /// 2026-01-31T14:02:00Z, a timestamp, a duration ago such as 10m, or "latest" [default: latest].
+    #[arg(long, value_name = "TIME", value_parser = parse_choice, allow_hyphen_values = true, conflicts_with = "backup")]
+    at: Option<Choice>,
     /// Restore even if a range deletion may have come before or after TIME. The deleted keys get
     /// their last saved state.
     #[arg(long, requires = "at")]
@@ -72,6 +73,7 @@ pub(in crate::cli) struct RestoreArgs {
     to: Option<Key>,
     /// Restore only keys that do not exist, and leave all existing keys unchanged. This also
     /// revives the keys that applications have deleted on purpose, so narrow it with --prefix.
+    /// To undo a deletion, select earlier data with --at or --backup.
     #[arg(long, conflicts_with = "overwrite")]
     only_missing: bool,
     /// Make the restored key range match the backup exactly: replace changed values, and delete
@@ -91,6 +93,10 @@ pub(in crate::cli) struct RestoreArgs {
     /// is the default for a standby.
     #[arg(long, conflicts_with = "skip_placement")]
     force_placement: bool,
+    /// Restore the data even if the cluster rejects resource groups or rules that select no stores,
+    /// as it does without the role admin. This is the default for a standby.
+    #[arg(long)]
+    skip_rejected_policies: bool,
     #[command(flatten)]
     key: super::KeyFile,
     #[command(flatten)]
@@ -119,6 +125,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     }
 
     let repository = repository(&args.dir, master_keys)?;
+    let source = block_on(find_source(global, &repository, &args))?;
     let from = args.prefix.map(|key| key.0).unwrap_or_default();
     let to = args.to.map_or_else(|| from.clone(), |key| key.0);
     let on_conflict = match (args.overwrite, args.only_missing) {
@@ -131,26 +138,10 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         keyspace: args.keyspace,
         on_conflict,
         placement,
+        may_skip_policies: args.skip_rejected_policies,
         is_dry_run: args.dry_run,
     };
 
-    let source = match args.at {
-        Some(time) => {
-            let (mut point, wall) = block_on(point::find(global, &repository, time, args.cluster))?;
-            point.on_inexact = if args.allow_inexact {
-                OnInexact::KeepKeys
-            } else if point.ts == point.head.checkpoint {
-                // The user wants everything that was saved, and that includes the deletion.
-                OnInexact::DeleteKeys
-            } else {
-                OnInexact::Fail
-            };
-            Source::Point(point, wall)
-        }
-        None => {
-            Source::Backup(find_backup(global, &repository, args.backup.as_deref(), args.cluster)?)
-        }
-    };
     let (backup, ts) = match &source {
         Source::Backup(manifest) => (manifest.header.name(), manifest.header.backup_ts),
         Source::Point(point, _) => (point.base.name(), point.ts),
@@ -235,24 +226,36 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-/// Finds the newest backup whose name starts with `prefix`, and warns about data that it lacks.
-fn find_backup(
+/// Selects the data to restore. Without `--backup` or a time, that is the latest restorable state.
+async fn find_source(
     global: &Global,
     repository: &Repository,
-    prefix: Option<&str>,
-    cluster: Option<u64>,
-) -> Result<Manifest, CliError> {
-    let candidates = block_on(async { Ok(repository.candidates(prefix).await?) })?;
-    let manifest = choose(candidates, cluster)?;
+    args: &RestoreArgs,
+) -> Result<Source, CliError> {
+    let (mut point, wall) = if let Some(Choice::Time(time)) = args.at {
+        point::find(global, repository, time, args.cluster).await?
+    } else {
+        let manifest = choose(repository.candidates(args.backup.as_deref()).await?, args.cluster)?;
+        let later = match args.backup {
+            Some(_) => None,
+            None => point::latest_after(global, repository, &manifest.header).await?,
+        };
+        let Some(later) = later else {
+            warn_if_partial(global, &manifest.header);
+            return Ok(Source::Backup(manifest));
+        };
+        later
+    };
 
-    warn_if_partial(global, &manifest.header);
-    if prefix.is_none() {
-        block_on(async {
-            point::warn_if_log_is_newer(global, repository, &manifest.header).await;
-            Ok(())
-        })?;
-    }
-    Ok(manifest)
+    point.on_inexact = if args.allow_inexact {
+        OnInexact::KeepKeys
+    } else if point.ts == point.head.checkpoint {
+        // The user wants everything that was saved, and that includes the deletion.
+        OnInexact::DeleteKeys
+    } else {
+        OnInexact::Fail
+    };
+    Ok(Source::Point(point, wall))
 }
 
 /// Selects the backup to restore. If the backups come from several clusters, the user must choose a

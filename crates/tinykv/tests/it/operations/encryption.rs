@@ -95,11 +95,12 @@ pub(super) fn rotate(section: &Section, site: &mut Site) {
 /// Takes full and continuous backups, restores from them, and feeds a standby.
 pub(super) fn backups(section: &Section, site: &mut Site) {
     let command = |prefix| in_site(section.command(prefix));
-    let plain = site.run_at("shell", "tinykv backup plain");
-    assert!(
-        plain.code == 0 && plain.err.contains("plaintext, but the cluster is enc"),
-        "{plain:?}"
-    );
+    for flags in ["", "--follow"] {
+        let plain = site.run_at("shell", &format!("tinykv backup plain {flags}"));
+        assert!(plain.code == 7 && plain.err.contains("--plaintext"), "{plain:?}");
+        assert!(!site.dir("shell").join("plain").exists());
+    }
+    site.ok("tinykv backup plain --plaintext");
     assert!(!marked_files(&site.dir("shell/plain")).is_empty());
     site.remove("shell/plain");
 
