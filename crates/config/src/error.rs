@@ -4,6 +4,8 @@ use std::io;
 
 use types::Code;
 
+use crate::Problem;
+
 /// A startup failure. The message says what failed, and the code identifies the catalogue entry
 /// that has the cause and a default remedy.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -43,6 +45,12 @@ impl StartError {
             _ => Code::InvalidSetting,
         };
         StartError::new(code, format!("cannot listen on {addr}: {error}"))
+    }
+}
+
+impl From<Problem> for StartError {
+    fn from(problem: Problem) -> StartError {
+        StartError { code: problem.code, message: problem.to_string(), remedy: problem.remedy }
     }
 }
 

@@ -25,8 +25,10 @@ mod client;
 mod describe;
 mod engine;
 mod error;
+mod exposure;
 mod file;
 mod foreign;
+mod founding;
 mod live;
 mod load;
 mod machine;
@@ -272,8 +274,11 @@ settings! {
         /// key prefix after the role, as in `"app" = "write orders/"`, restricts access to keys
         /// with that prefix. The roles are `read`, `write`, `admin` and `peer`. Cluster nodes need
         /// `peer`. A certificate whose name is not in the file is rejected. If no file is set,
-        /// every certificate issued by the CA has full access.
+        /// each certificate has the role that it was issued with.
         roles_path "security.roles-path": PathBuf = PathBuf::new();
+        /// Whether a node without TLS may listen on addresses other than loopback. Anyone who can
+        /// reach its ports then has full access. The setting has no effect once TLS is configured.
+        insecure "security.insecure": bool = false;
         /// Whether to accept plaintext connections in addition to TLS, and to fall back to
         /// plaintext when connecting to nodes that do not have TLS yet. Enable this setting only
         /// while migrating a cluster to TLS.
@@ -519,8 +524,8 @@ settings! {
         /// How long old MVCC versions are kept. The scheduler periodically resolves older locks and
         /// advances the GC safe point, after which reads at older timestamps fail. 0s disables
         /// this, so that only TiDB or the application advances the safe point. Set it on the
-        /// schedulers.
-        life_time "gc.life-time": Duration = Duration::ZERO;
+        /// schedulers. The default applies only to clusters that 0.6.0 or later has created.
+        life_time "gc.life-time": Duration = Duration::from_secs(24 * 3600);
         /// How often a store polls the scheduler for the GC safe point. When the safe point
         /// advances, the store deletes the MVCC versions that are no longer visible to reads at or
         /// after the safe point.

@@ -83,6 +83,12 @@ impl LoadError {
     }
 }
 
+impl From<Problem> for LoadError {
+    fn from(problem: Problem) -> LoadError {
+        LoadError { problems: vec![problem] }
+    }
+}
+
 /// Formats one problem per line.
 impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

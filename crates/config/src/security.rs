@@ -22,6 +22,11 @@ impl SecuritySettings {
         files.into_iter().filter(|path| !path.as_os_str().is_empty()).cloned().collect()
     }
 
+    /// Returns whether `security.ca-path` is set.
+    pub(crate) fn has_tls(&self) -> bool {
+        !self.ca_path.as_os_str().is_empty()
+    }
+
     /// Returns whether `security.encryption.key-file` is set.
     pub fn encrypts_data(&self) -> bool {
         !self.encryption_key_file.as_os_str().is_empty()

@@ -84,7 +84,7 @@ fn accepts_all_table_and_value_syntaxes() {
             "node.labels=zone=a,host=h".to_owned(),
             "scheduler.endpoints=a:1, http://b:2/".to_owned(),
             "server.addr= http://0.0.0.0:7".to_owned(),
-            "storage.ttl-check-poll-interval=90".to_owned(),
+            "storage.ttl-check-poll-interval=90s".to_owned(),
         ],
         ..Sources::new(Base::Dev)
     };
@@ -93,9 +93,16 @@ fn accepts_all_table_and_value_syntaxes() {
     assert_eq!(config.scheduler.endpoints, ["a:1", "b:2"]);
     assert_eq!(config.server.addr, "0.0.0.0:7");
     assert_eq!(config.storage.ttl_check_poll_interval, Duration::from_secs(90));
+}
 
-    let file = load(with_file("[gc]\npoll-safe-point-interval = 1.5\n")).unwrap().config;
-    assert_eq!(file.gc.poll_safe_point_interval, Duration::from_millis(1500));
+#[test]
+fn duration_needs_a_unit_in_files_and_flags() {
+    let flag = Sources { settings: vec!["gc.life-time=7".into()], ..Sources::new(Base::Dev) };
+    for sources in [flag, with_file("[gc]\nlife-time = 7\n"), with_file("gc.life-time = 1.5\n")] {
+        let error = load(sources).unwrap_err();
+        assert!(error.problems[0].message.contains("needs a unit"), "{error:?}");
+    }
+    assert!(load(with_file("gc.life-time = 0\n")).unwrap().config.gc.life_time.is_zero());
 }
 
 #[test]
@@ -473,14 +480,10 @@ fn server_requires_all_tls_files_or_none() {
 }
 
 #[test]
-fn warns_about_non_loopback_plaintext_ports() {
+fn warns_about_plaintext_ports_during_a_migration_to_tls() {
     let open = "[server]\naddr = \"10.0.0.1:20160\"\nstatus-addr = \"10.0.0.1:20180\"\n";
     let tls = "[security]\nca-path = \"ca.pem\"\ncert-path = \"a.pem\"\nkey-path = \"a-key.pem\"\n";
     let warnings = |text: &str| report(&load(with_file(text)).unwrap().warnings);
-    insta::assert_snapshot!(warnings(open), @r"
-    TK1030: tinykv.toml:2:1 10.0.0.1:20160 accepts unauthenticated plaintext connections / configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1
-    TK1030: tinykv.toml:3:1 10.0.0.1:20180 accepts unauthenticated plaintext connections / configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1
-    ");
     insta::assert_snapshot!(warnings(&format!("{open}{tls}accept-plain = true\n")), @r"
     TK1030: tinykv.toml:2:1 10.0.0.1:20160 accepts unauthenticated plaintext connections / remove security.accept-plain once all nodes and clients use TLS
     TK1030: tinykv.toml:3:1 10.0.0.1:20180 accepts unauthenticated plaintext connections / remove security.accept-plain once all nodes and clients use TLS
@@ -515,9 +518,6 @@ fn wildcard_is_rejected_for_advertise_and_resolved_for_listen() {
         loaded.origin("scheduler.advertise-addr").to_string(),
         "detected: the primary IP address of this machine"
     );
-    // Both servers listen on non-loopback addresses without TLS.
-    assert_eq!(loaded.warnings.len(), 2);
-    assert!(loaded.warnings.iter().all(|warning| warning.code == Code::PlainText));
 
     let standalone = load(with_file("scheduler.addr = \"0.0.0.0:2379\"\n")).unwrap();
     assert_eq!(standalone.config.scheduler.advertise_addr, "127.0.0.1:2379");

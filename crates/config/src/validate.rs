@@ -394,25 +394,16 @@ fn dialed_addresses(config: &Config, machine: &Machine, findings: &mut Vec<Findi
 /// Returns warnings about settings that are valid but risky.
 pub(crate) fn warnings(config: &Config, machine: &Machine, roles: Roles) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let has_tls = !config.security.ca_path.as_os_str().is_empty();
-    for (is_enabled, setting, text) in [
-        (roles.store, "server.addr", &config.server.addr),
-        (roles.store, "server.status-addr", &config.server.status_addr),
-        (roles.scheduler, "scheduler.addr", &config.scheduler.addr),
-    ] {
-        let is_open = is_enabled && (!has_tls || config.security.accept_plain);
-        if is_open && text.parse::<Address>().is_ok_and(|address| !address.is_loopback()) {
-            let mut message = format!("{text} accepts unauthenticated plaintext connections");
-            if config.security.encrypts_data() {
-                message += "; encryption at rest does not protect data on the network";
-            }
+    let is_migrating = config.security.has_tls() && config.security.accept_plain;
+    for (setting, text) in config.listeners(roles) {
+        if is_migrating && text.parse::<Address>().is_ok_and(|address| !address.is_loopback()) {
             findings.push(Finding {
                 setting,
                 code: Code::PlainText,
-                message,
-                remedy: has_tls.then(|| {
-                    "remove security.accept-plain once all nodes and clients use TLS".to_owned()
-                }),
+                message: format!("{text} accepts unauthenticated plaintext connections"),
+                remedy: Some(
+                    "remove security.accept-plain once all nodes and clients use TLS".to_owned(),
+                ),
             });
         }
     }

@@ -2,8 +2,14 @@
 
 pub(crate) mod bare;
 pub mod isolated;
+mod removal;
 
-use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
+};
 
 use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause};
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -110,6 +116,8 @@ pub struct Server {
     monitor: JoinSet<()>,
     schedulers: Vec<SchedulerNode>,
     stores: Vec<StoreNode>,
+    /// The phases of the stores that can stop by themselves. See `server/removal.rs`.
+    store_phases: Vec<watch::Sender<Phase>>,
 }
 
 impl Server {
@@ -121,9 +129,10 @@ impl Server {
     /// not compiled again in every calling crate.
     ///
     /// # Errors
-    /// Fails if a port is in use, or if a setting differs from the value that the cluster was
-    /// created with. Also fails if the data directory is locked, is corrupt, has a newer format or
-    /// belongs to another node or cluster. Nothing is left running after a failure.
+    /// Fails if a port is in use, or would be open to other machines without TLS or
+    /// `security.insecure`. Also fails if a setting differs from the value that the cluster was
+    /// created with, or if the data directory is locked, is corrupt, has a newer format or belongs
+    /// to another node or cluster. Nothing is left running after a failure.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
         Server::start_with(config, roles, ApiModeSource::Setting)
     }
@@ -149,6 +158,7 @@ impl Server {
         api_source: ApiModeSource,
     ) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
+            config.check_exposure(roles)?;
             check_data_dir(&config)?;
             crate::check_master_keys(&config, roles)?;
             let config = Arc::new(config);
@@ -224,13 +234,22 @@ impl Server {
         let mut stores = Vec::new();
         let store_count = if roles.store { config.node.stores } else { 0 };
         let resources = StoreResources::default();
+        let running = Arc::new(AtomicUsize::new(schedulers.len() + store_count));
+        let mut store_phases = Vec::new();
         for nth in 0..store_count {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
-            match start_store(&config, nth, &process, &resources, placement, retry_for).await {
-                Ok((store, store_tasks)) => {
+            let own = removal::for_store(&process);
+            match start_store(&config, nth, &own, &resources, placement, retry_for).await {
+                Ok((store, mut store_tasks)) => {
+                    store_phases.push(own.phase.clone());
+                    let running = Arc::clone(&running);
+                    store_tasks.spawn(removal::supervise(&store, own, process.clone(), running));
                     stores.push(store);
                     tasks.push(store_tasks);
+                }
+                Err(error) if removal::spares_process(error.code(), &running) => {
+                    tracing::warn!(%error, code = %error.code(), "skipping a removed store");
                 }
                 Err(error) => {
                     // Release the ports, because the caller may bind them again.
@@ -240,7 +259,9 @@ impl Server {
             }
         }
 
-        Ok(Server::assemble(process, tasks, schedulers, stores))
+        let mut server = Server::assemble(process, tasks, schedulers, stores);
+        server.store_phases = store_phases;
+        Ok(server)
     }
 
     /// Creates the server that owns the started `schedulers` and `stores`.
@@ -268,7 +289,15 @@ impl Server {
         for address in schedulers.iter().map(SchedulerNode::address).chain(store_addresses) {
             process.access.security.advertise(address);
         }
-        Server { ready, process, tasks, monitor: JoinSet::new(), schedulers, stores }
+        Server {
+            ready,
+            process,
+            tasks,
+            monitor: JoinSet::new(),
+            schedulers,
+            stores,
+            store_phases: Vec::new(),
+        }
     }
 
     /// Returns the cluster ID and the listening addresses.
@@ -313,9 +342,15 @@ impl Server {
         self.drain_and_stop(deadline).await;
     }
 
+    fn set_phase(&self, phase: Phase) {
+        for sender in self.store_phases.iter().chain([&self.process.phase]) {
+            sender.send_modify(|current| *current = phase.max(*current));
+        }
+    }
+
     /// Shuts down gracefully without transferring leadership.
     async fn drain_and_stop(mut self, deadline: Duration) {
-        self.process.phase.send_replace(Phase::Draining);
+        self.set_phase(Phase::Draining);
         for store in &self.stores {
             store.disconnect();
         }
@@ -329,7 +364,7 @@ impl Server {
             tracing::warn!(?deadline, "requests still in flight at the shutdown deadline");
         }
 
-        self.process.phase.send_replace(Phase::Stopped);
+        self.set_phase(Phase::Stopped);
         abort_all(&mut self.tasks).await;
 
         let stores = std::mem::take(&mut self.stores);
@@ -354,7 +389,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.process.phase.send_replace(Phase::Stopped);
+        self.set_phase(Phase::Stopped);
     }
 }
 

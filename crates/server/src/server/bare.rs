@@ -63,6 +63,7 @@ impl Server {
             super::check_data_dir(&config)?;
             let dir = &config.node.data_dir;
             let store_only = Roles { scheduler: false, store: true };
+            config.check_exposure(store_only)?;
 
             let has_local_endpoint = config.scheduler.endpoints == [config.scheduler.addr.as_str()];
             if !has_local_endpoint || has_scheduler(&config).await {

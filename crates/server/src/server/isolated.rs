@@ -65,6 +65,7 @@ impl IsolatedCluster {
         config: &Config,
         api_source: ApiModeSource,
     ) -> Result<IsolatedCluster, StartError> {
+        config.check_exposure(crate::Roles::ALL)?;
         check_data_dir(config)?;
         crate::check_master_keys(config, crate::Roles::ALL)?;
         let access = Access::open(&config.security, config.storage.api)?;

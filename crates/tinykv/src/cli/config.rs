@@ -101,6 +101,7 @@ pub(super) fn run(global: &Global, args: ConfigArgs) -> Result<(), CliError> {
                 ..Sources::new(Base::Server)
             };
             let loaded = config::load(sources).map_err(CliError::from)?;
+            loaded.config.check_exposure(Roles::ALL).map_err(LoadError::from)?;
             out.write_all(format_check_result(&file, &loaded, global.output).as_bytes())?;
         }
         ConfigCommand::Sample => out.write_all(config::sample().as_bytes())?,

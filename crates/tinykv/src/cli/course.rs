@@ -3,7 +3,8 @@
 //!
 //! They deliberately differ from the original Go binaries in a few ways:
 //!
-//! - They listen on the given address instead of on every interface.
+//! - They listen on the given address instead of on every interface. Any address other than
+//!   loopback needs TLS or `security.insecure`.
 //! - They create missing directories, and store data in `./tinykv-data` instead of a temporary
 //!   directory.
 //! - They shut down gracefully.
@@ -28,7 +29,7 @@ use std::{
 use clap::{CommandFactory, FromArgMatches, Parser};
 use server::{
     Roles, Server,
-    config::{self, Base, Flag, Machine, Sources},
+    config::{self, Base, Flag, LoadError, Machine, Sources},
 };
 
 use super::{
@@ -315,9 +316,12 @@ fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
     loaded.recall();
     if invocation.roles == Roles::ALL {
         loaded.check_self_contained()?;
+    } else if invocation.roles.scheduler {
+        loaded.check_founding().map_err(LoadError::from)?;
     }
 
     if invocation.config_check {
+        loaded.config.check_exposure(invocation.roles).map_err(LoadError::from)?;
         for warning in &loaded.warnings {
             out.write_all(warning_text(warning).as_bytes())?;
         }
@@ -373,7 +377,7 @@ mod tests {
         parse::<F>(args).unwrap().into()
     }
 
-    fn load_config(invocation: Invocation) -> Result<config::Loaded, config::LoadError> {
+    fn load_config(invocation: Invocation) -> Result<config::Loaded, LoadError> {
         config::load(Sources {
             roles: invocation.roles,
             flags: invocation.flags,

@@ -147,10 +147,13 @@ fn probe_node(global: &Global, data: Option<PathBuf>) -> Vec<Finding> {
     };
 
     let mut findings = Vec::new();
-    for warning in &loaded.warnings {
-        findings.push(Finding::failed("settings", warning.to_string(), warning.remedy()));
+    let exposure = loaded.config.check_exposure(Roles::ALL).err();
+    for problem in exposure.iter().chain(&loaded.warnings) {
+        findings.push(Finding::failed("settings", problem.to_string(), problem.remedy()));
     }
-    findings.push(Finding::passed("settings", "the configuration is valid"));
+    if exposure.is_none() {
+        findings.push(Finding::passed("settings", "the configuration is valid"));
+    }
     findings.push(check_memory(&loaded.config, &Machine::detect()));
     findings.extend(probe_disk(&loaded.config.node.data_dir));
     findings.extend(check_encryption(&loaded.config));

@@ -55,6 +55,7 @@ impl Exit {
             Code::UnknownSetting
             | Code::InvalidSetting
             | Code::InvalidCertificate
+            | Code::PlainText
             | Code::AdvertisedWildcard => Exit::Config,
             Code::KeyNotFound | Code::BackupNotFound => Exit::NotFound,
             Code::CasMismatch

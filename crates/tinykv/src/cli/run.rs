@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum, value_parser};
 use server::{
     Roles,
-    config::{Base, Flag},
+    config::{Base, Flag, LoadError},
 };
 
 use super::{
@@ -73,7 +73,9 @@ pub(super) struct DevArgs {
          --roles scheduler --scheduler-addr 10.0.0.1:2379 --initial-cluster \
          10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n  tinykv start --roles scheduler \
          --scheduler-addr 10.0.0.4:2379 --join 10.0.0.1:2379\n  tinykv start --roles store --data \
-         /var/lib/tinykv -e 10.0.0.1:2379 --addr 10.0.0.2:20160"
+         /var/lib/tinykv -e 10.0.0.1:2379 --addr 10.0.0.2:20160\n\n\
+         A node listens on addresses other than loopback only with TLS (see `tinykv cert --help`), \
+         or with --config security.insecure=true."
 )]
 pub(super) struct StartArgs {
     /// Comma-separated list of the roles that this node runs.
@@ -150,8 +152,13 @@ pub(super) fn start(global: &Global, args: StartArgs) -> Result<(), CliError> {
         scheduler: args.roles.contains(&Role::Scheduler),
         store: args.roles.contains(&Role::Store),
     };
+    let loaded = config::load(global, Base::Server, roles, start_flags(global, &args))?;
+    if roles.scheduler {
+        loaded.check_founding().map_err(LoadError::from)?;
+    }
+
     let launch = Launch {
-        loaded: config::load(global, Base::Server, roles, start_flags(global, &args))?,
+        loaded,
         roles,
         ready_file: args.ready_file,
         is_bare: false,

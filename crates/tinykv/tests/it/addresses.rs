@@ -1,10 +1,11 @@
-//! Tests IPv6 literals, host names and address changes in the flags and output of real processes.
+//! Tests the addresses in the flags and output of real processes: IPv6 literals, host names, address
+//! changes, and the addresses that a node rejects.
 #![cfg(feature = "cli")]
 
 use std::{path::Path, thread};
 
 use serde_json::Value;
-use testkit::command::{Running, output};
+use testkit::command::{Running, command, output};
 
 use crate::processes::TINYKV;
 
@@ -76,6 +77,54 @@ fn cluster_runs_on_ipv6() {
 #[test]
 fn cluster_preserves_host_names() {
     cluster_on("localhost");
+}
+
+/// Runs a server that must exit with a configuration error, and returns its stderr.
+fn rejected_start(program: &str, dir: &Path, args: &str) -> String {
+    let server = command(program, dir).args(args.split_whitespace()).spawn().unwrap();
+    let (code, stderr) = Running(server).wait_for_exit();
+    assert_eq!(code, 3, "{args}: {stderr}");
+    stderr
+}
+
+#[test]
+fn no_server_opens_a_port_to_other_machines_without_tls_or_consent() {
+    let root = tempfile::tempdir().unwrap();
+    let local = "start --data data --scheduler-addr 127.0.0.1:0 --addr 127.0.0.1:0";
+    let consent = format!("{local} --status-addr 127.0.0.1:0 --config security.insecure=true");
+    start(TINYKV, root.path(), "node", &consent).0.stop();
+
+    // No machine has this address. The earlier consent is not stored.
+    let remote = "192.0.2.1:1";
+    for (program, args) in [
+        (TINYKV, format!("{local} --status-addr {remote}")),
+        (TINYKV, format!("start --roles store --addr {remote} -e 127.0.0.1:1")),
+        (TINYKV, format!("dev --memory --scheduler-addr {remote}")),
+        (TINYKV, format!("dev --memory --faults --scheduler-addr {remote}")),
+        (STORE, format!("-addr {remote} -scheduler 127.0.0.1:1")),
+        (SCHEDULER, format!("-client-urls http://{remote}")),
+    ] {
+        let stderr = rejected_start(program, &root.path().join("node"), &args);
+        assert!(stderr.contains("TK1030") && stderr.contains("security.insecure"), "{stderr}");
+    }
+}
+
+#[test]
+fn second_node_with_the_default_roles_founds_no_cluster() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let node = "start --data data --scheduler-addr 127.0.0.1:0 --addr 127.0.0.1:0 \
+                --status-addr 127.0.0.1:0";
+    let (first, ready) = start(TINYKV, root, "first", node);
+    let pointed = format!("{node} -e {}", ready["scheduler"].as_str().unwrap());
+
+    let stderr = rejected_start(TINYKV, root, &pointed);
+    assert!(stderr.contains("--roles store") && stderr.contains("--join"), "{stderr}");
+    assert!(!root.join("data").exists());
+
+    // A scheduler that has its data starts with any endpoints.
+    first.stop();
+    start(TINYKV, root, "first", &pointed).0.stop();
 }
 
 #[test]

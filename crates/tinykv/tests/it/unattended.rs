@@ -85,7 +85,7 @@ fn node_waits_for_its_address_and_advertises_no_other() {
 
         let start = format!(
             "exec \"$0\" start --roles scheduler,store --data data \
-             --scheduler-addr {host}:2379 --addr {host}:20160"
+             --scheduler-addr {host}:2379 --addr {host}:20160 --config security.insecure=true"
         );
         let mut node = Running(in_own_network(&format!("{CONNECT}\n{start}")).spawn().unwrap());
         node.wait_for(": ready ");
