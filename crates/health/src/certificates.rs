@@ -131,7 +131,7 @@ impl Reports {
         self.nodes.iter().map(|(_, report)| report.enforces_roles).min()
     }
 
-    /// Returns a warning that lists the nodes without a roles file, if there are any.
+    /// Returns a warning that lists the nodes that enforce no roles, if there are any.
     pub fn roles_warning(&self) -> Option<Warning> {
         let without_roles = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
         let without_roles: Vec<&str> = without_roles.map(|(node, _)| node.as_str()).collect();
@@ -142,8 +142,7 @@ impl Reports {
                 join_names(&without_roles)
             ),
             remedy: Some(
-                "set security.roles-path to the roles.toml that `tinykv cert issue` writes, and \
-                 restart",
+                "list the certificates' roles in a file, set security.roles-path to it, and restart",
             ),
         })
     }

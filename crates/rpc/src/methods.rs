@@ -250,6 +250,33 @@ pub(crate) fn is_peer_rpc(path: &str) -> bool {
     rpc.is_some_and(|(service, method)| required_role(service, method) == Some(Peer))
 }
 
+/// Returns whether `path` is an RPC with a stream of requests or responses.
+pub(crate) fn is_streaming_rpc(path: &str) -> bool {
+    let Some((_, method)) = path.strip_prefix('/').and_then(|rpc| rpc.split_once('/')) else {
+        return false;
+    };
+    matches!(
+        method,
+        "AcquireTokenBuckets"
+            | "BatchCommands"
+            | "Detect"
+            | "DuplicateDetect"
+            | "Export"
+            | "HashReplica"
+            | "LeaseKeepAlive"
+            | "Messages"
+            | "QueryRegion"
+            | "RegionHeartbeat"
+            | "Snapshot"
+            | "State"
+            | "TakeInventory"
+            | "Tso"
+            | "Watch"
+            | "WatchKeyspaces"
+            | "Write"
+    )
+}
+
 /// Returns whether `path` is a route of the JSON API for keys and values.
 pub(crate) fn is_data_api(path: &str) -> bool {
     let route = path.strip_prefix("/api/v1/");
@@ -264,8 +291,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the RPCs declared in the source of a `.proto` file.
-    fn methods_in(source: &str) -> Vec<String> {
+    /// Returns the RPCs declared in the source of a `.proto` file, and whether each has a stream.
+    fn methods_in(source: &str) -> Vec<(String, bool)> {
         let mut package = "";
         let mut service = "";
         let mut found = Vec::new();
@@ -276,14 +303,13 @@ mod tests {
                 service = rest.split([' ', '{']).next().unwrap();
             } else if let Some(rest) = line.strip_prefix("rpc ") {
                 let method = rest.split(['(', ' ']).next().unwrap();
-                found.push(format!("{package}.{service}/{method}"));
+                found.push((format!("{package}.{service}/{method}"), rest.contains("(stream ")));
             }
         }
         found
     }
 
-    #[test]
-    fn every_served_method_has_a_role() {
+    fn served_methods() -> BTreeSet<(String, bool)> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let unused = fs::read_to_string(root.join("crates/proto/build/unused.rs")).unwrap();
         let mut served = BTreeSet::new();
@@ -293,8 +319,21 @@ mod tests {
             }
         }
         assert!(served.len() > 100, "expected over 100 RPCs in the proto files");
-        served.retain(|path| !unused.contains(&format!("\"{path}\"")));
+        served.retain(|(path, _)| !unused.contains(&format!("\"{path}\"")));
+        served
+    }
 
+    #[test]
+    fn every_streaming_method_counts_towards_the_stream_budget() {
+        for (path, has_stream) in served_methods() {
+            assert_eq!(is_streaming_rpc(&format!("/{path}")), has_stream, "{path}");
+        }
+        assert!(!is_streaming_rpc("/api/v1/kv/Watch"));
+    }
+
+    #[test]
+    fn every_served_method_has_a_role() {
+        let served = BTreeSet::from_iter(served_methods().into_iter().map(|(path, _)| path));
         let path = |((service, method), _)| format!("{service}/{method}");
         let listed: BTreeSet<String> = methods().map(path).collect();
         assert_eq!(listed.len(), methods().count(), "a method is listed more than once");

@@ -10,6 +10,7 @@ pub mod listen;
 pub mod mux;
 mod request_body;
 pub mod sse;
+mod streams;
 pub mod unsupported;
 pub mod web_guard;
 pub mod windows;

@@ -1,7 +1,6 @@
 //! The scheduler's gRPC services. [`mux`] routes each request to its service.
 
 pub(crate) mod etcd;
-pub(crate) mod idle_streams;
 pub(crate) mod keyspace;
 pub(crate) mod mux;
 pub(crate) mod pd;

@@ -16,7 +16,7 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _, SanType,
 };
 use runtime::real::{Access, replace_file};
 use rustls::{
@@ -26,9 +26,10 @@ use rustls::{
 use time::OffsetDateTime;
 
 use crate::{
-    Error,
+    Error, Grant,
     defect::Defect,
     files::{certificates, provider, roots, verifier},
+    identity::{CA_NAME_PREFIX, ROLE_SCHEME},
 };
 
 /// The maximum length of a certificate's common name.
@@ -55,6 +56,8 @@ pub struct CertificateSpec {
     pub hosts: Vec<String>,
     /// Whether the certificate is for a client or a node.
     pub purpose: Purpose,
+    /// The role in the certificate. Without one, only a roles file can give the certificate access.
+    pub grant: Option<Grant>,
     /// The validity period, as times since the Unix epoch.
     pub valid: Range<Duration>,
 }
@@ -108,6 +111,10 @@ pub fn issue(dir: &Path, spec: &CertificateSpec) -> Result<(PathBuf, PathBuf), E
     let mut params = CertificateParams::new(hosts).map_err(|error| {
         Error::new(format!("cannot use hosts {} in subjectAltName: {error}", spec.hosts.join(", ")))
     })?;
+    if let Some(grant) = &spec.grant {
+        let uri = format!("{ROLE_SCHEME}{grant}").try_into().map_err(unexpected)?;
+        params.subject_alt_names.push(SanType::URI(uri));
+    }
     params.distinguished_name = name(&spec.name);
     (params.not_before, params.not_after) = dates(spec.valid.clone())?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -191,7 +198,7 @@ fn ca_params(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
     let tail = types::hex::lower(&public[public.len().saturating_sub(4)..]);
     let mut params = CertificateParams::default();
-    params.distinguished_name = name(&format!("tinykv authority {tail}"));
+    params.distinguished_name = name(&format!("{CA_NAME_PREFIX}{tail}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

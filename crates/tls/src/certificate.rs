@@ -159,7 +159,7 @@ impl Certificate {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
-    /// Whether the process is a node that has a roles file.
+    /// Whether the process is a node that has a roles file, or whose own certificate has a role.
     pub enforces_roles: bool,
     /// The certificates in use, sorted by kind and then by expiry. A node also lists client
     /// certificates that are close to expiry and were presented in the last 24 hours.

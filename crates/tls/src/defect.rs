@@ -8,7 +8,10 @@ use std::{mem::discriminant, time::Duration};
 use rustls::{CertificateError, ExtendedKeyPurpose, pki_types::CertificateDer};
 use x509_parser::{certificate::X509Certificate, public_key::PublicKey, x509::X509Version};
 
-use crate::certificate::{date, display_name, parse};
+use crate::{
+    certificate::{date, display_name, parse},
+    identity::ROLE_SCHEME,
+};
 
 const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
@@ -81,8 +84,8 @@ pub(crate) enum Defect {
     #[error("is signed by a CA that expired at {}: replace the CA", date(*.0))]
     CaExpired(Duration),
     #[error(
-        "lacks the role peer ({0}): grant that role to its common name in the roles file \
-         (security.roles-path)"
+        "lacks the role peer ({0}): issue it with that role, and grant the role to its common name \
+         if there is a roles file (security.roles-path)"
     )]
     NoPeerRole(String),
     #[error("has an unsupported critical extension: reissue it without that extension")]
@@ -106,7 +109,8 @@ impl Defect {
             }
             CertificateError::NotValidForNameContext { expected, presented } => {
                 let host = expected.to_str().into_owned();
-                let hosts: Vec<&str> = presented.iter().map(|name| bare_host(name)).collect();
+                let names = presented.iter().map(|name| bare_host(name));
+                let hosts = Vec::from_iter(names.filter(|name| !name.starts_with(ROLE_SCHEME)));
                 if hosts.is_empty() {
                     Defect::NoHosts(host)
                 } else {

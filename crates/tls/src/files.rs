@@ -58,6 +58,11 @@ pub(crate) struct Configs {
 }
 
 impl Configs {
+    /// Returns the identity in this process's certificate, if it has one.
+    pub(crate) fn identity(&self) -> Option<crate::Identity> {
+        self.chain.first().map(crate::Identity::of)
+    }
+
     /// Returns the reason why a server with the same CA file would reject this process's client
     /// certificate, if any.
     pub(crate) fn chain_defect(&self, now: UnixTime) -> Option<Defect> {

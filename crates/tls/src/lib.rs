@@ -23,6 +23,7 @@ mod defect;
 mod error;
 mod files;
 mod firewall;
+mod identity;
 mod name;
 mod node;
 mod security;
@@ -34,6 +35,7 @@ pub use certificate::{Certificate, Kind, Report, Urgency};
 pub use error::Error;
 pub use files::{Files, provider};
 pub use firewall::{Filtered, Firewall};
+pub use identity::{Claim, Grant, Identity, Role};
 pub use node::PeerCheck;
 #[allow(deprecated, reason = "released name")]
 pub use security::Speaks;

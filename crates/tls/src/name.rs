@@ -1,25 +1,16 @@
-//! Extracts the common name (CN) from a certificate's subject.
+//! Extracts the common name (CN) from a certificate's subject or issuer.
 
-use rustls::pki_types::CertificateDer;
-use webpki::EndEntityCert;
 use x509_parser::{
     asn1_rs::{FromDer as _, Set, Tag},
     oid_registry::OID_X509_COMMON_NAME,
     x509::AttributeTypeAndValue,
 };
 
-/// Returns the common name of a verified certificate. Returns `None` if the certificate has no
-/// common name, or has several and is therefore ambiguous.
-pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    in_subject(certificate.subject())
-}
-
-/// Finds the common name in a DER subject, which is a sequence of sets of (attribute OID, value)
-/// pairs.
+/// Finds the common name in a DER name, which is a sequence of sets of (attribute OID, value) pairs.
+/// Returns `None` if there is no common name, or if there are several.
 ///
 /// The parser of `X509Name` silently stops at a malformed pair, and could miss a second name there.
-fn in_subject(mut subject: &[u8]) -> Option<String> {
+pub(crate) fn common_name(mut subject: &[u8]) -> Option<String> {
     let mut name = None;
     while !subject.is_empty() {
         let (rest, set) = Set::from_der(subject).ok()?;
@@ -66,30 +57,30 @@ mod tests {
     fn common_name_must_be_unique() {
         let name = attribute(COMMON_NAME, "app");
         let unit = attribute(&[0x55, 0x04, 0x0b], "u");
-        assert_eq!(in_subject(&[&unit[..], &name].concat()).as_deref(), Some("app"));
-        assert_eq!(in_subject(&unit), None);
-        assert_eq!(in_subject(&[&name[..], &attribute(COMMON_NAME, "ops")].concat()), None);
-        assert_eq!(in_subject(&[]), None);
+        assert_eq!(common_name(&[&unit[..], &name].concat()).as_deref(), Some("app"));
+        assert_eq!(common_name(&unit), None);
+        assert_eq!(common_name(&[&name[..], &attribute(COMMON_NAME, "ops")].concat()), None);
+        assert_eq!(common_name(&[]), None);
     }
 
     #[test]
     fn malformed_pair_does_not_hide_a_second_name() {
         let malformed = value(SET, &value(SEQUENCE, &[]));
         let subject = [attribute(COMMON_NAME, "app"), malformed, attribute(COMMON_NAME, "ops")];
-        assert_eq!(in_subject(&subject.concat()), None);
+        assert_eq!(common_name(&subject.concat()), None);
     }
 
     #[test]
     fn malformed_subject_is_parsed_safely() {
         let name = attribute(COMMON_NAME, "app");
         for length in 1..name.len() {
-            assert_eq!(in_subject(&name[..length]), None);
+            assert_eq!(common_name(&name[..length]), None);
         }
         for at in 0..name.len() {
             for byte in [0, 1, 0x7f, 0x80, 0x81, 0x82, 0x84, 0xff] {
                 let mut corrupted = name.clone();
                 corrupted[at] = byte;
-                let found = in_subject(&corrupted);
+                let found = common_name(&corrupted);
                 assert!(found.is_none_or(|found| found.len() <= 3));
             }
         }

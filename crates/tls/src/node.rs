@@ -11,10 +11,9 @@ use rustls::{
 use types::sync::{Mutex, MutexGuard};
 
 use crate::{
-    Certificate, Kind, Urgency,
+    Certificate, Claim, Identity, Kind, Urgency,
     certificate::{DAY, parse},
     defect::Defect,
-    name::common_name,
 };
 
 /// How long a client's certificate stays in the report after that client last connected.
@@ -23,13 +22,13 @@ const CLIENT_RETENTION: Duration = Duration::from_secs(DAY);
 /// The maximum number of client certificates that a node tracks. Further certificates are ignored.
 const CLIENTS_MAX: usize = 256;
 
-/// A callback that checks whether a certificate's common name has the role `peer`. On failure, the
-/// error describes the role that the name has instead.
-pub type PeerCheck = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
+/// A callback that checks whether a certificate may act as a node. On failure, the error describes
+/// the role that the certificate has instead of `peer`.
+pub type PeerCheck = Box<dyn Fn(&Identity) -> Result<(), String> + Send + Sync>;
 
 /// The TLS state of a store or scheduler.
 pub(crate) struct Node {
-    /// The `peer` role check, or `None` if the node has no roles file.
+    /// The `peer` role check, or `None` if any certificate may act as a node.
     peers: Option<PeerCheck>,
     state: Mutex<State>,
 }
@@ -47,13 +46,17 @@ impl Node {
         Node { peers, state: Mutex::default() }
     }
 
-    pub(crate) fn enforces_roles(&self) -> bool {
+    /// Returns whether the access of `identity` depends on a role. A roles file restricts everyone,
+    /// which shows in its rejection of a certificate without a name.
+    pub(crate) fn restricts(&self, identity: &Identity) -> bool {
         self.peers.is_some()
+            && (identity.claim != Claim::Unrestricted
+                || self.check_peer(&Identity::default()).is_err())
     }
 
-    /// Checks that `name` has the role `peer`. Always succeeds if there is no roles file.
-    pub(crate) fn check_peer(&self, name: Option<&str>) -> Result<(), Defect> {
-        self.peers.as_ref().map_or(Ok(()), |check| check(name).map_err(Defect::NoPeerRole))
+    /// Checks that `identity` may act as a node.
+    pub(crate) fn check_peer(&self, identity: &Identity) -> Result<(), Defect> {
+        self.peers.as_ref().map_or(Ok(()), |check| check(identity).map_err(Defect::NoPeerRole))
     }
 
     pub(crate) fn add_host(&self, host: ServerName<'static>) {
@@ -83,7 +86,7 @@ impl Node {
             }
         }
 
-        defects.extend(self.check_peer(common_name(leaf).as_deref()).err());
+        defects.extend(self.check_peer(&Identity::of(leaf)).err());
         defects
     }
 
@@ -94,8 +97,8 @@ impl Node {
         let Some(parsed) = parse(leaf) else { return };
         let certificate = Certificate::from_x509(Kind::Client, &parsed);
         // Skip other nodes, which report their own certificates.
-        let is_ignored = certificate.urgency(now) == Urgency::None
-            || (self.enforces_roles() && self.check_peer(common_name(leaf).as_deref()).is_ok());
+        let is_node = |identity| self.restricts(&identity) && self.check_peer(&identity).is_ok();
+        let is_ignored = certificate.urgency(now) == Urgency::None || is_node(Identity::of(leaf));
         let clients = &mut self.state().clients;
         clients.remove(&certificate.name);
         if !is_ignored && clients.len() < CLIENTS_MAX {
@@ -117,6 +120,6 @@ impl Node {
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("enforces_roles", &self.enforces_roles()).finish()
+        f.debug_struct("Node").finish_non_exhaustive()
     }
 }

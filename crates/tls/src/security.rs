@@ -12,7 +12,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use types::parse::Address;
 
 use crate::{
-    Encrypted, Error, Files, Firewall, Kind, PeerCheck, Report, Stream, Watched,
+    Encrypted, Error, Files, Firewall, Identity, Kind, PeerCheck, Report, Stream, Watched,
     defect::Defect,
     error::{closed_during_handshake, explain},
     files::{Configs, HTTP_2},
@@ -122,10 +122,17 @@ impl Security {
             defects.filter(|defect| !matches!(defect, Defect::Expired(_) | Defect::CaExpired(_)));
 
         Some(Report {
-            enforces_roles: node.is_some_and(Node::enforces_roles),
+            enforces_roles: node
+                .zip(configs.identity())
+                .is_some_and(|(node, own)| node.restricts(&own)),
             certificates,
             defects: defects.map(|defect| format!("certificate {defect}")).collect(),
         })
+    }
+
+    /// Returns the identity in this process's certificate, or `None` if it has no certificate.
+    pub fn identity(&self) -> Option<Identity> {
+        self.certificates.as_ref()?.current().identity()
     }
 
     /// Additionally allows plaintext, both for incoming connections and as a fallback for servers
@@ -164,8 +171,7 @@ impl Security {
     }
 
     /// Connects to `address` (`HOST:PORT`). With TLS, the server's certificate must be valid for
-    /// that host. If this process is a node with a roles file, the certificate must also have the
-    /// role `peer`.
+    /// that host. If this process is a node, the certificate must also pass its [`PeerCheck`].
     ///
     /// # Errors
     /// Fails if the server is unreachable, the handshake fails, or the server's certificate is
@@ -204,7 +210,7 @@ impl Security {
         match connected {
             Ok(stream) => {
                 let mut stream = Encrypted::new(TlsStream::Client(stream), configs);
-                if let Some(node) = self.node.as_ref().filter(|node| node.enforces_roles()) {
+                if let Some(node) = &self.node {
                     stream.require_peer(Arc::clone(node))?;
                 }
                 Ok(Stream::Tls(Box::new(stream)))

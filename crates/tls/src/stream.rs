@@ -19,10 +19,10 @@ use tokio::{
 use tokio_rustls::TlsStream;
 
 use crate::{
+    Claim, Identity,
     error::{explain, rejected},
     files::Configs,
     firewall::{Direction, Filtered},
-    name::common_name,
     node::Node,
 };
 
@@ -70,8 +70,8 @@ pub struct Encrypted {
     /// The local TLS configuration at the time of the handshake, used to explain errors.
     configs: Arc<Configs>,
     /// Set if the remote side must have the role `peer`. Holds this process's `Node` state, which
-    /// performs the role check, and the time at which the next check is due.
-    role_check: Option<(Arc<Node>, Instant)>,
+    /// performs the role check, the remote identity, and the time at which the next check is due.
+    role_check: Option<(Arc<Node>, Identity, Instant)>,
 }
 
 impl Encrypted {
@@ -82,24 +82,25 @@ impl Encrypted {
     /// Requires the remote side to have the role `peer`. The role is checked immediately, and is
     /// rechecked on later reads and writes at most once per `ROLE_CHECK_INTERVAL`.
     pub(crate) fn require_peer(&mut self, node: Arc<Node>) -> io::Result<()> {
-        self.role_check = Some((node, Instant::now()));
+        let identity = peer_identity(&self.stream);
+        self.role_check = node.restricts(&identity).then(|| (node, identity, Instant::now()));
         self.check_role()
     }
 
     fn check_role(&mut self) -> io::Result<()> {
-        let Some((node, next)) = &mut self.role_check else { return Ok(()) };
+        let Some((node, identity, next)) = &mut self.role_check else { return Ok(()) };
         let now = Instant::now();
         if now >= *next {
-            node.check_peer(peer_name(&self.stream).as_deref())
-                .map_err(|defect| rejected(&defect))?;
+            node.check_peer(identity).map_err(|defect| rejected(&defect))?;
             *next = now + ROLE_CHECK_INTERVAL;
         }
         Ok(())
     }
 }
 
-fn peer_name(stream: &TlsStream<BufReader<TcpStream>>) -> Option<String> {
-    common_name(stream.get_ref().1.peer_certificates()?.first()?)
+fn peer_identity(stream: &TlsStream<BufReader<TcpStream>>) -> Identity {
+    let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    leaf.map_or(Identity { name: None, claim: Claim::Unknown }, Identity::of)
 }
 
 impl Stream {
@@ -121,13 +122,12 @@ impl Stream {
         }
     }
 
-    /// Returns the common name of the peer's certificate. Returns `None` if the connection is
-    /// plaintext, or if the certificate does not have exactly one common name.
-    pub fn peer_name(&self) -> Option<String> {
+    /// Returns the identity in the peer's certificate, or `None` if the connection is plaintext.
+    pub fn peer_identity(&self) -> Option<Identity> {
         match self {
             Stream::Plain(_) => None,
-            Stream::Tls(tls) => peer_name(&tls.stream),
-            Stream::Filtered(filtered) => filtered.stream.peer_name(),
+            Stream::Tls(tls) => Some(peer_identity(&tls.stream)),
+            Stream::Filtered(filtered) => filtered.stream.peer_identity(),
         }
     }
 

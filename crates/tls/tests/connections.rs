@@ -15,7 +15,7 @@ use std::{
 
 use tempfile::TempDir;
 use tls::{
-    Files, Kind, Protocol, Security, Stream,
+    Claim, Files, Identity, Kind, Protocol, Security, Stream,
     authority::{self, CertificateSpec, Purpose},
 };
 use tokio::{
@@ -46,7 +46,8 @@ fn create_ca() -> TempDir {
 
 fn issue(dir: &Path, name: &str, hosts: &[&str], purpose: Purpose, valid: Range<u64>) -> Files {
     let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let spec = CertificateSpec { name: name.to_owned(), hosts, purpose, valid: days(valid) };
+    let spec =
+        CertificateSpec { name: name.to_owned(), hosts, purpose, grant: None, valid: days(valid) };
     let (cert, key) = authority::issue(dir, &spec).unwrap();
     Files { ca: dir.join("ca.pem"), cert, key }
 }
@@ -235,6 +236,7 @@ fn mismatched_files_and_invalid_names_are_rejected() {
             name: name.to_owned(),
             hosts: Vec::new(),
             purpose: Purpose::Client,
+            grant: None,
             valid: days(VALID),
         };
         authority::issue(dir, &spec).unwrap_err().to_string()
@@ -366,6 +368,13 @@ async fn rejected_certificates_are_explained_on_both_sides() {
     }
 }
 
+#[test]
+fn only_another_ca_issues_unrestricted_certificates() {
+    let claim = |files| Security::open(files).unwrap().identity().unwrap().claim;
+    assert_eq!(claim(fixture("ca", "good", "leaf")), Claim::Unrestricted);
+    assert_eq!(claim(node(create_ca().path())), Claim::Unknown);
+}
+
 #[tokio::test]
 async fn node_requires_peer_role_from_servers() {
     let ca_dir = create_ca();
@@ -373,8 +382,8 @@ async fn node_requires_peer_role_from_servers() {
     let server = serve(Security::open(files.clone()).unwrap()).await;
     let is_peer = Arc::new(AtomicBool::new(true));
     let role = Arc::clone(&is_peer);
-    let check = move |name: Option<&str>| {
-        if name == Some("node") && role.load(Ordering::SeqCst) {
+    let check = move |server: &Identity| {
+        if server.name.as_deref() == Some("node") && role.load(Ordering::SeqCst) {
             Ok(())
         } else {
             Err("node has read".to_owned())
@@ -399,7 +408,9 @@ async fn reload_keeps_old_certificate_if_new_one_is_unusable() {
     let theirs = theirs.path();
     let files = node(dir);
 
-    let check = |name: Option<&str>| (name == Some("node")).then_some(()).ok_or_else(String::new);
+    let check = |own: &Identity| {
+        (own.name.as_deref() == Some("node")).then_some(()).ok_or_else(String::new)
+    };
     let security = Security::open_node(files.clone(), Some(Box::new(check))).unwrap();
     security.advertise("127.0.0.1:1");
     let before = security.report();
@@ -494,6 +505,7 @@ fn hosts_are_normalized_and_validated() {
             name: "n".to_owned(),
             hosts,
             purpose: Purpose::Node,
+            grant: None,
             valid: days(VALID),
         };
         assert_explains(&authority::issue(dir, &spec).unwrap_err().to_string(), cause, host);

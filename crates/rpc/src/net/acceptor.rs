@@ -4,8 +4,8 @@
 //! A TLS client must present a certificate signed by the cluster's CA, or the handshake fails.
 //! Plaintext is served if no certificates are configured, or while a cluster is migrating to TLS. A
 //! node that requires TLS responds to each plaintext request with a gRPC or HTTP error, because an
-//! explanation is more helpful than a closed connection. If a roles file is configured, each
-//! request also requires a role (`auth/`).
+//! explanation is more helpful than a closed connection. Each request over TLS also requires a role
+//! (`auth/`).
 //!
 //! The liveness and readiness probes are the only exception, because a kubelet or a load balancer
 //! has no client certificate. A plaintext probe gets the verdict without the reasons.
@@ -23,7 +23,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Versi
 use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, service::Service};
 use runtime::LogLimiter;
-use tls::{PeerCheck, Security, Stream};
+use tls::{Claim, Identity, PeerCheck, Security, Stream};
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -37,6 +37,7 @@ use super::{
     connections::{ClientConnection, Slot},
     listen::Phase,
     mux::{Mux, RequestBody, ResponseFuture, is_grpc},
+    streams::Opener,
     windows::Windows,
 };
 use crate::{
@@ -48,6 +49,9 @@ use crate::{
 
 /// The header that identifies the original sender of a forwarded request.
 const SENDER: HeaderName = HeaderName::from_static("tinykv-sender");
+
+/// The header with the role in the original sender's certificate, unless that is unrestricted.
+const SENDER_ROLE: HeaderName = HeaderName::from_static("tinykv-sender-role");
 
 /// The `SENDER` header is `PLAINTEXT` for a plaintext client. For a TLS client, it is `TLS_PREFIX`
 /// followed by the client's common name.
@@ -62,7 +66,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Access {
     /// The TLS configuration.
     pub security: Security,
-    /// The role-based authorizer. If `None`, every accepted client has full access.
+    /// The role-based authorizer, or `None` without TLS.
     pub authorizer: Option<Arc<Authorizer>>,
 }
 
@@ -71,30 +75,39 @@ impl Access {
     ///
     /// # Errors
     ///
-    /// Returns an error if the certificates or the roles file cannot be loaded.
+    /// Returns an error if the certificates or the roles file cannot be loaded, or if the role of
+    /// the node's own certificate is unknown.
     pub fn open(settings: &SecuritySettings, api: ApiMode) -> Result<Access, StartError> {
-        let authorizer = if settings.roles_path.as_os_str().is_empty() {
-            None
+        let has_roles_file = !settings.roles_path.as_os_str().is_empty();
+        let authorizer = if has_roles_file {
+            Authorizer::open(&settings.roles_path, api)?
+        } else if settings.ca_path.as_os_str().is_empty() {
+            return Ok(Access { security: settings.open()?, authorizer: None });
         } else {
-            Some(Arc::new(Authorizer::open(&settings.roles_path, api)?))
+            Authorizer::by_certificates(&settings.ca_path, api)?
         };
+        let authorizer = Arc::new(authorizer);
 
-        let peers = authorizer.clone().map(|authorizer| -> PeerCheck {
-            Box::new(move |name| {
-                let checked = authorizer.check(name, Role::Peer);
-                // Strip the error code, since the TLS error adds its own.
-                checked.map_err(|reason| reason.replace(&format!(" [{}]", Code::RoleMissing), ""))
-            })
+        let roles = Arc::clone(&authorizer);
+        let peers: PeerCheck = Box::new(move |identity| {
+            let checked = roles.check(identity, Role::Peer);
+            // Strip the error code, since the TLS error adds its own.
+            checked.map_err(|reason| reason.replace(&format!(" [{}]", Code::RoleMissing), ""))
         });
-        let security = settings.open_with(|files| Security::open_node(files, peers))?;
+        let security = settings.open_with(|files| Security::open_node(files, Some(peers)))?;
 
-        if security.has_tls() && authorizer.is_none() {
-            tracing::warn!(
-                "roles are not enforced, so every certificate of the CA has full access: set \
-                 security.roles-path to the roles.toml that `tinykv cert issue` writes"
-            );
+        // The other certificates are probably as old. A node that started would reject them all,
+        // and a rolling upgrade would take the cluster down.
+        let lacks_role = |own: Identity| !authorizer.has_role(&own, Role::Read);
+        if !has_roles_file && security.identity().is_some_and(lacks_role) {
+            let file = settings.cert_path.display();
+            let message = format!("{file} holds no role, and security.roles-path is not set");
+            return Err(StartError::new(Code::InvalidSetting, message).with_remedy(
+                "set security.roles-path to a copy of the roles.toml that `tinykv cert issue` \
+                 wrote, or reissue the certificates of all nodes and clients",
+            ));
         }
-        Ok(Access { security, authorizer })
+        Ok(Access { security, authorizer: Some(authorizer) })
     }
 }
 
@@ -156,9 +169,9 @@ impl Acceptor {
             }
         };
 
-        let kind = if stream.is_tls() {
+        let kind = if let Some(identity) = stream.peer_identity() {
             ConnectionKind::Tls(Caller(Arc::new(CallerInfo {
-                name: stream.peer_name(),
+                identity,
                 from,
                 authorizer: authorizer.clone(),
                 rejections: Arc::clone(&self.rejections),
@@ -188,8 +201,8 @@ impl ConnectionKind {
     /// Starts watching the client's access.
     pub(super) fn revocation(&self) -> Revocation {
         let ConnectionKind::Tls(Caller(info)) = self else { return Revocation::default() };
-        let client = info.authorizer.clone().zip(info.name.clone());
-        client.map(|(authorizer, name)| Revocation::new(authorizer, name)).unwrap_or_default()
+        let watch = |authorizer| Revocation::new(authorizer, &info.identity);
+        info.authorizer.as_ref().map(watch).unwrap_or_default()
     }
 }
 
@@ -200,7 +213,7 @@ pub struct Caller(Arc<CallerInfo>);
 
 #[derive(Debug)]
 struct CallerInfo {
-    name: Option<String>,
+    identity: Identity,
     from: SocketAddr,
     authorizer: Option<Arc<Authorizer>>,
     rejections: Arc<RejectionLog>,
@@ -215,7 +228,8 @@ impl Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
         let rejections = Arc::default();
         let security = Security::default();
-        Caller(Arc::new(CallerInfo { name: None, from, authorizer: None, rejections, security }))
+        let identity = Identity::default();
+        Caller(Arc::new(CallerInfo { identity, from, authorizer: None, rejections, security }))
     }
 
     /// Returns the original sender of a request that this caller forwarded, or `None` if the
@@ -225,15 +239,21 @@ impl Caller {
     ///
     /// Returns `PERMISSION_DENIED` if this caller lacks the `peer` role. Returns `UNAUTHENTICATED`
     /// if the original sender used plaintext and this node requires TLS.
-    fn forwarded_sender(&self, header: &HeaderValue) -> Result<Option<Caller>, Status> {
+    fn forwarded_sender(
+        &self,
+        header: &HeaderValue,
+        role: Option<&HeaderValue>,
+    ) -> Result<Option<Caller>, Status> {
         self.check(Role::Peer)?;
         let CallerInfo { from, authorizer, rejections, security, .. } = &*self.0;
         let Some(name) = header.as_bytes().strip_prefix(TLS_PREFIX) else {
             return if security.allows_plaintext() { Ok(None) } else { Err(plaintext_status()) };
         };
         let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
+        let parse = |role: &HeaderValue| Claim::parse(role.to_str().unwrap_or_default());
+        let claim = role.map_or(Claim::Unrestricted, parse);
         Ok(Some(Caller(Arc::new(CallerInfo {
-            name: name.map(str::to_owned),
+            identity: Identity { name: name.map(str::to_owned), claim },
             from: *from,
             authorizer: authorizer.clone(),
             rejections: Arc::clone(rejections),
@@ -249,39 +269,42 @@ impl Caller {
 
     /// Returns whether roles are enforced for this caller.
     pub fn has_limits(&self) -> bool {
-        self.0.authorizer.is_some()
+        self.0.authorizer.as_ref().is_some_and(|authorizer| authorizer.restricts(&self.0.identity))
     }
 
-    /// Checks that the caller has `role`. Always succeeds if no roles file is configured.
+    /// Checks that the caller has `role`.
     ///
     /// # Errors
     ///
     /// Returns `PERMISSION_DENIED` with a message that names the missing role.
     pub fn check(&self, role: Role) -> Result<(), Status> {
         let Some(authorizer) = &self.0.authorizer else { return Ok(()) };
-        authorizer.check(self.0.name.as_deref(), role).map_err(|reason| self.reject(reason))
+        authorizer.check(&self.0.identity, role).map_err(|reason| self.reject(reason))
     }
 
     /// Returns the common name of the caller's certificate.
     pub fn name(&self) -> Option<&str> {
-        self.0.name.as_deref()
+        self.0.identity.name.as_deref()
     }
 
     /// Returns whether the caller has `role`. Unlike [`check`](Caller::check), this does not log a
     /// rejection.
     pub fn has_role(&self, role: Role) -> bool {
-        self.0.authorizer.as_ref().is_none_or(|authorizer| authorizer.has_role(self.name(), role))
+        self.0
+            .authorizer
+            .as_ref()
+            .is_none_or(|authorizer| authorizer.has_role(&self.0.identity, role))
     }
 
     /// Returns the key scope that the caller is limited to, or `None` if the caller may access all
     /// keys.
     pub fn scope(&self) -> Option<KeyScope> {
-        self.0.authorizer.as_ref()?.key_scope(self.0.name.as_deref()?)
+        self.0.authorizer.as_ref()?.key_scope(&self.0.identity)
     }
 
     /// Logs and returns the error for a request that accesses keys outside `scope`.
     pub fn reject_out_of_scope(&self, scope: &KeyScope) -> Status {
-        let name = self.0.name.as_deref().unwrap_or_default();
+        let name = self.name().unwrap_or_default();
         self.reject(format!(
             "permission denied: {name} may only access {scope} [{}]",
             Code::RoleMissing
@@ -290,8 +313,7 @@ impl Caller {
 
     /// Logs the rejection and returns `PERMISSION_DENIED`.
     pub fn reject(&self, reason: String) -> Status {
-        let CallerInfo { name, from, rejections, .. } = &*self.0;
-        rejections.record(*from, name.as_deref(), &reason);
+        self.0.rejections.record(self.0.from, self.name(), &reason);
         Status::permission_denied(reason)
     }
 }
@@ -312,13 +334,13 @@ pub fn check_scope<Q: InScope>(request: &tonic::Request<Q>) -> Result<Option<Key
     }
 }
 
-/// Sets the `SENDER` header on a request that is about to be forwarded. Without the header, the
+/// Sets the sender headers on a request that is about to be forwarded. Without them, the
 /// receiving node would authorize the request with this node's role.
 pub fn set_sender_header<B>(request: &mut Request<B>) {
     let sender = match request.extensions().get::<Caller>() {
         None => HeaderValue::from_static(PLAINTEXT),
         Some(Caller(info)) => {
-            let name = info.name.as_deref().unwrap_or_default();
+            let name = info.identity.name.as_deref().unwrap_or_default();
             // If the common name is not a valid header value, send an empty name. An empty name has
             // no role.
             HeaderValue::from_bytes(&[TLS_PREFIX, name.as_bytes()].concat())
@@ -326,6 +348,17 @@ pub fn set_sender_header<B>(request: &mut Request<B>) {
         }
     };
     request.headers_mut().insert(SENDER, sender);
+
+    let role = match request.extensions().get::<Caller>().map(|caller| &caller.0.identity.claim) {
+        None | Some(Claim::Unrestricted) => None,
+        Some(Claim::Granted(grant)) => Some(grant.to_string()),
+        Some(Claim::Unknown) => Some("unknown".to_owned()),
+    };
+    request.headers_mut().remove(SENDER_ROLE);
+    if let Some(role) = role {
+        let role = HeaderValue::try_from(role).expect("a formatted grant should be ASCII");
+        request.headers_mut().insert(SENDER_ROLE, role);
+    }
 }
 
 /// Wraps a mux to authorize the requests of one connection.
@@ -338,6 +371,11 @@ pub(crate) struct AuthorizingService {
 
 impl AuthorizingService {
     fn authorize_and_serve(&self, mut request: Request<RequestBody>) -> ResponseFuture {
+        // Authorization removes the header.
+        let opener = methods::is_streaming_rpc(request.uri().path()).then(|| {
+            if request.headers().contains_key(SENDER) { Opener::Forwarder } else { Opener::Client }
+        });
+
         let rejection = match &self.kind {
             ConnectionKind::Plaintext => None,
             ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {
@@ -353,9 +391,14 @@ impl AuthorizingService {
             ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
         };
 
-        match rejection {
+        if let Some(rejection) = rejection {
+            return Either::Right(ready(Ok(rejection)));
+        }
+
+        match opener.map(|opener| self.slot.open_stream(opener)) {
             None => self.serve(request),
-            Some(rejection) => Either::Right(ready(Ok(rejection))),
+            Some(Ok(stream)) => hold_until_response_ends(self.serve(request), stream),
+            Some(Err(status)) => Either::Right(ready(Ok(status.into_http()))),
         }
     }
 
@@ -370,13 +413,21 @@ impl AuthorizingService {
 
         // HTTP/1 bypasses `Handlers`, so the response body keeps the connection busy.
         let in_flight = self.slot.start_request();
-        let hold = move |error: Status| {
-            let _held = &in_flight;
-            error
-        };
-        let track = |response: Response<Body>| response.map(|body| Body::new(body.map_err(hold)));
-        Either::Left(self.mux.serve(request).map_ok(track).boxed())
+        hold_until_response_ends(self.mux.serve(request), in_flight)
     }
+}
+
+/// Drops `guard` when the body of the response has been sent, or when the request is cancelled.
+fn hold_until_response_ends(
+    response: ResponseFuture,
+    guard: impl Send + 'static,
+) -> ResponseFuture {
+    let hold = move |error: Status| {
+        let _held = &guard;
+        error
+    };
+    let track = |response: Response<Body>| response.map(|body| Body::new(body.map_err(hold)));
+    Either::Left(response.map_ok(track).boxed())
 }
 
 /// The address of the client. Every HTTP request other than gRPC has it in its extensions.
@@ -405,7 +456,7 @@ impl Service<Request<Incoming>> for AuthorizingService {
 fn authorize<B>(caller: &Caller, request: &mut Request<B>) -> Result<(), Status> {
     let sender = match request.headers_mut().remove(SENDER) {
         None => Some(caller.clone()),
-        Some(header) => caller.forwarded_sender(&header)?,
+        Some(header) => caller.forwarded_sender(&header, request.headers().get(SENDER_ROLE))?,
     };
     if let Some(sender) = sender {
         check_role(&sender, request)?;

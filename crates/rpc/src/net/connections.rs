@@ -8,6 +8,8 @@
 //! The connections of HTTP watchers borrow the descriptors that are set aside for SSTs. They are
 //! evicted only if the process runs out of descriptors, and the JSON API limits their memory.
 //!
+//! The gRPC streams on the connections have a budget too (`net/streams.rs`).
+//!
 //! Idleness is measured in accepted connections, so a request does not have to read the clock.
 
 use std::{
@@ -23,7 +25,10 @@ use std::{
 
 use futures_util::future::AbortHandle;
 use runtime::{Clock, LogLimiter, fs, platform, real::RealClock, retry_fs::Supplier};
+use tonic::Status;
 use types::sync::Mutex;
+
+use super::streams::{Admission, Opener, StreamBudget};
 
 /// The connections of all ports and nodes in this process, which share one open-file limit.
 pub static CONNECTIONS: LazyLock<Connections> = LazyLock::new(Connections::new);
@@ -41,6 +46,8 @@ pub struct Connections {
     accepted: AtomicU64,
     memory_bytes: AtomicU64,
     state: Mutex<State>,
+    streams: Mutex<StreamBudget<Arc<Entry>>>,
+    stream_log: Mutex<LogLimiter>,
     eviction_log: Mutex<LogLimiter>,
     descriptor_log: Mutex<LogLimiter>,
     clock: RealClock,
@@ -91,13 +98,15 @@ impl Connections {
             accepted: AtomicU64::new(0),
             memory_bytes: AtomicU64::new(u64::MAX),
             state: Mutex::default(),
+            streams: Mutex::new(StreamBudget::new()),
+            stream_log: Mutex::new(LogLimiter::new(1, Duration::from_secs(10))),
             eviction_log: Mutex::new(LogLimiter::new(1, Duration::from_secs(10))),
             descriptor_log: Mutex::new(LogLimiter::new(1, Duration::from_secs(10))),
             clock: RealClock::new(),
         }
     }
 
-    /// Also limits the connections to what a process with this much memory can hold.
+    /// Also limits the connections and their streams to what a process with this much memory can hold.
     pub fn set_memory_limit(&self, bytes: u64) {
         self.memory_bytes.store(bytes, Relaxed);
     }
@@ -231,6 +240,45 @@ impl Slot {
         self.entry.requests.fetch_add(1, Relaxed);
         InFlight(Arc::clone(self))
     }
+
+    /// Counts a long-lived stream until the result is dropped. May close another connection or this
+    /// one, to stay within the budget.
+    ///
+    /// # Errors
+    /// Returns `RESOURCE_EXHAUSTED` if the connection has too many streams.
+    pub(super) fn open_stream(self: &Arc<Self>, opener: Opener) -> Result<OpenStream, Status> {
+        let Slot { connections, id, entry, .. } = &**self;
+        if entry.abort.is_aborted() {
+            return Err(Status::unavailable("the connection is being closed"));
+        }
+        let warn = |client: SocketAddr, action: &str| {
+            if let Some(suppressed) = connections.may_log(&connections.stream_log) {
+                tracing::warn!(
+                    %client, suppressed,
+                    "stream limit reached, {action}: check the client for a leak, or raise \
+                     memory.limit"
+                );
+            }
+        };
+
+        let memory_bytes = connections.memory_bytes.load(Relaxed);
+        let admission = connections.streams.lock().open(*id, entry, opener, memory_bytes);
+        match admission {
+            Admission::Admitted => {}
+            Admission::Evicting(victim) => {
+                victim.abort.abort();
+                warn(victim.from, "closed the connection with the most streams");
+            }
+            Admission::Rejected { streams_max } => {
+                warn(entry.from, "rejected a stream");
+                return Err(Status::resource_exhausted(format!(
+                    "cannot open more than {streams_max} streams on one connection: reuse streams, \
+                     and close the unused ones"
+                )));
+            }
+        }
+        Ok(OpenStream(Arc::clone(self)))
+    }
 }
 
 impl Drop for Slot {
@@ -281,6 +329,15 @@ impl Drop for InFlight {
         let Slot { connections, entry, .. } = &*self.0;
         entry.last_used.store(connections.accepted.load(Relaxed), Relaxed);
         entry.requests.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A stream that counts towards the budget.
+pub(super) struct OpenStream(Arc<Slot>);
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.0.connections.streams.lock().close(self.0.id);
     }
 }
 

@@ -317,7 +317,7 @@ fn check_has_all_keys(caller: &Caller) -> Result<(), Problem> {
     let Some(scope) = caller.scope() else { return Ok(()) };
     Err(Problem::denied(&caller.reject_out_of_scope(&scope))
         .with_cause("The dashboard shows keys from the whole cluster.")
-        .with_remedy("use a certificate that has no key prefix in the security.roles-path file"))
+        .with_remedy("use a certificate that has no key prefix"))
 }
 
 fn forbidden(detail: String) -> Problem {

@@ -20,15 +20,15 @@ use std::sync::Arc;
 use proto::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
 };
-use rpc::process::Process;
+use rpc::{net::listen::Phase, process::Process};
 use runtime::Clock;
 use scheduler::etcd::{Keys, limits::BRANCH_OPS_MAX};
+use tokio::sync::watch;
 use tonic::{Response, Status};
 use types::sync::Mutex;
 
 use super::{
     etcd::{EtcdService, Sender},
-    idle_streams::IdleStreams,
     pd::PdService,
 };
 pub(crate) use group::ROOT;
@@ -41,8 +41,7 @@ pub(crate) struct ResourceGroupService {
     etcd: EtcdService,
     clock: Arc<dyn Clock>,
     shares: Arc<Mutex<shares::Shares>>,
-    token_streams: IdleStreams,
-    watch_streams: IdleStreams,
+    phase: watch::Receiver<Phase>,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -54,8 +53,7 @@ impl ResourceGroupService {
             etcd,
             clock: process.clock.clone(),
             shares: Arc::default(),
-            token_streams: IdleStreams::new(process.phase()),
-            watch_streams: IdleStreams::new(process.phase()),
+            phase: process.phase(),
         }
     }
 

@@ -3,14 +3,20 @@
 
 use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
-use client::{CertificateFiles, Client, Error, Options, Security, shell::http::send};
+use client::{CertificateFiles, Client, Error, Options, Security, dial::Dialer, shell::http::send};
 use eventually::eventually;
-use proto::pdpb::{self, pd_client::PdClient};
+use proto::{
+    pdpb::{self, pd_client::PdClient},
+    tikvpb::tikv_client::TikvClient,
+};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
-use testkit::{address::unused_address, http::http, patient};
-use tls::authority::{self, CertificateSpec, Purpose};
+use testkit::{address::unused_address, http::http, patient, wire};
+use tls::{
+    Grant, Role,
+    authority::{self, CertificateSpec, Purpose},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -41,7 +47,7 @@ impl TestCa {
     }
 
     /// Issues a certificate for `name`, replacing any previous certificate with that name, and
-    /// returns its files.
+    /// returns its files. Unless a roles file overrides it, the role is `peer` or `admin`.
     pub(crate) fn issue(
         &self,
         name: &str,
@@ -49,7 +55,9 @@ impl TestCa {
         valid: Range<Duration>,
     ) -> CertificateFiles {
         let hosts = vec!["127.0.0.1".to_owned()];
-        let request = CertificateSpec { name: name.to_owned(), hosts, purpose, valid };
+        let role = if purpose == Purpose::Node { Role::Peer } else { Role::Admin };
+        let grant = Some(role.into());
+        let request = CertificateSpec { name: name.to_owned(), hosts, purpose, grant, valid };
         let (cert, key) = authority::issue(self.dir(), &request).unwrap();
         CertificateFiles { ca: self.dir().join("ca.pem"), cert, key }
     }
@@ -74,6 +82,73 @@ pub(crate) fn config() -> Config {
     config.storage.engine = EngineKind::Memory;
     config.storage.api = ApiMode::V2;
     config
+}
+
+#[tokio::test]
+async fn certificates_without_a_role_need_the_file_that_has_their_roles() {
+    let authority = TestCa::new();
+    let dir = authority.dir();
+    let issue = |name: &str, purpose| {
+        let hosts = vec!["127.0.0.1".to_owned()];
+        let spec =
+            CertificateSpec { name: name.to_owned(), hosts, purpose, grant: None, valid: today() };
+        let (cert, key) = authority::issue(dir, &spec).unwrap();
+        Some(CertificateFiles { ca: dir.join("ca.pem"), cert, key })
+    };
+    let mut config = config();
+    authority.enable_tls(&mut config);
+
+    let server = Server::start(config.clone(), Roles::ALL).await.unwrap();
+    let error = connect(&server, issue("app", Purpose::Client)).await.unwrap_err();
+    assert!(error.to_string().contains("the certificate of app holds no role"), "{error}");
+    drop(server);
+
+    issue("node", Purpose::Node);
+    let error = Server::start(config.clone(), Roles::ALL).await.unwrap_err();
+    assert!(error.remedy().contains("security.roles-path"), "{error}");
+
+    std::fs::write(dir.join("roles.toml"), "node = 'peer'\napp = 'read'\n").unwrap();
+    let server = Server::start(config, Roles::ALL).await.unwrap();
+    let raw = connect(&server, issue("app", Purpose::Client)).await.unwrap().raw();
+    assert_eq!(raw.get("a").await.unwrap(), None);
+    assert_eq!(raw.put("a", "1").await.unwrap_err().code(), Code::RoleMissing);
+}
+
+#[tokio::test]
+async fn prefix_in_a_certificate_applies_to_forwarded_requests() {
+    let authority = TestCa::new();
+    let mut config = config();
+    config.node.stores = 2;
+    authority.enable_tls(&mut config);
+    let server = Server::start(config, Roles::ALL).await.unwrap();
+    let stores = server.ready().store_addresses;
+
+    let grant = Some(Grant { role: Role::Write, prefix: "orders/".into() });
+    let (name, hosts, purpose) = ("app".to_owned(), Vec::new(), Purpose::Client);
+    let spec = CertificateSpec { name, hosts, purpose, grant, valid: today() };
+    let (cert, key) = authority::issue(authority.dir(), &spec).unwrap();
+    let files = CertificateFiles { ca: authority.dir().join("ca.pem"), cert, key };
+    let dialer = Dialer::to(&stores[1], TIMEOUT, &Security::open(files).unwrap()).unwrap();
+    let mut store = TikvClient::new(dialer.connect().await.unwrap());
+
+    // Only the store that serves a request checks its keys.
+    let denied = Some(tonic::Code::PermissionDenied);
+    for (key, expected) in [("r\0\0\0orders/1", None), ("r\0\0\0other/1", denied)] {
+        let mut request = tonic::Request::new(wire::raw_put(None, key.into(), "v".into()));
+        request.metadata_mut().insert("tikv-forwarded-host", stores[0].parse().unwrap());
+        request.metadata_mut().insert("tinykv-sender-role", "peer".parse().unwrap());
+        assert_eq!(store.raw_put(request).await.err().map(|status| status.code()), expected);
+    }
+}
+
+#[tokio::test]
+async fn consent_to_plaintext_ends_with_tls() {
+    let authority = TestCa::new();
+    let mut config = config();
+    config.security.insecure = true;
+    authority.enable_tls(&mut config);
+    let server = Server::start(config, Roles::ALL).await.unwrap();
+    assert_eq!(connect(&server, None).await.unwrap_err().code(), Code::TlsMismatch);
 }
 
 async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Result<Client> {
@@ -384,7 +459,7 @@ async fn store_does_not_join_scheduler_without_peer_role() {
 
 #[tokio::test]
 async fn last_backup_time_survives_leader_change() {
-    const LAST_BACKUP: &str = "tinykv_backup_last_success_timestamp_seconds{";
+    const LAST_BACKUP: &str = "tinykv_backup_last_success_timestamp_seconds ";
     let authority = TestCa::new();
     let mut config = config();
     authority.enable_tls(&mut config);
@@ -400,7 +475,7 @@ async fn last_backup_time_survives_leader_change() {
     let find_leader = async || {
         for &port in &ports {
             let is_leader =
-                metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
+                metric(security, port, "tinykv_scheduler_is_leader ").await.unwrap() == 1.0;
             if is_leader && let Some(last) = metric(security, port, LAST_BACKUP).await {
                 return Some((port, last));
             }
@@ -437,5 +512,5 @@ async fn last_backup_time_survives_leader_change() {
     };
     let (_, last) = eventually("another member leads", resign, |(port, _)| *port != first).await;
     assert_eq!(last, reported);
-    assert_eq!(metric(security, first, "tinykv_scheduler_is_leader{").await, Some(0.0));
+    assert_eq!(metric(security, first, "tinykv_scheduler_is_leader ").await, Some(0.0));
 }

@@ -14,7 +14,7 @@ use runtime::{
 };
 use serde_json::json;
 use tls::{
-    Files, Kind, Security, Urgency,
+    Files, Grant, Kind, Security, Urgency,
     authority::{self, CertificateSpec, Purpose},
 };
 
@@ -41,9 +41,9 @@ const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
          Give each node and each client ca.pem and its own certificate and key:\n  tinykv start \
          --ca ca.pem --cert node1.pem --key node1-key.pem ...\n  tinykv get hello --ca ca.pem \
          --cert app.pem --key app-key.pem\n\n\
-         By default, every certificate has full access. To enforce roles, copy roles.toml to each \
-         node and start the node with --config security.roles-path=roles.toml. Running nodes \
-         reload these files when they change. Do not distribute ca-key.pem: anyone who has it can \
+         Each certificate holds its role. To revoke certificates or change their roles, also copy \
+         roles.toml to each node, and set security.roles-path. Running nodes reload these files \
+         when they change. Do not distribute ca-key.pem: anyone who has it can \
          issue certificates that the cluster trusts."
 )]
 pub(super) struct CertArgs {
@@ -64,8 +64,8 @@ enum CertCommand {
     },
     /// Issue a node or client certificate (NAME.pem and NAME-key.pem).
     ///
-    /// The certificate's role is recorded in roles.toml. An existing certificate with the same name
-    /// is replaced.
+    /// The role and the prefix are written into the certificate, and also to roles.toml. The files
+    /// of an existing certificate with the same name are replaced.
     Issue {
         /// Directory that contains the CA. The new certificate and key are also written to this
         /// directory.
@@ -105,6 +105,17 @@ enum Role {
     Peer,
 }
 
+impl From<Role> for tls::Role {
+    fn from(role: Role) -> tls::Role {
+        match role {
+            Role::Read => tls::Role::Read,
+            Role::Write => tls::Role::Write,
+            Role::Admin => tls::Role::Admin,
+            Role::Peer => tls::Role::Peer,
+        }
+    }
+}
+
 /// Runs `tinykv cert`.
 pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
     let now = RealClock::new().wall();
@@ -120,7 +131,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
                 check_prefix(prefix, role)?;
             }
 
-            // Clients have no roles file, so they trust any server certificate for its hosts. Only
+            // Clients check no role, so they trust any server certificate for its hosts. Only
             // a role that already has all data may serve, and only at the hosts that were named.
             let purpose = match role {
                 Role::Peer => Purpose::Node,
@@ -133,7 +144,9 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             if role == Role::Peer {
                 hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
             }
-            let spec = CertificateSpec { name, hosts, purpose, valid: validity(days) };
+            let keys = prefix.as_ref().map(|Key(prefix)| prefix.clone()).unwrap_or_default();
+            let grant = Some(Grant { role: role.into(), prefix: keys });
+            let spec = CertificateSpec { name, hosts, purpose, grant, valid: validity(days) };
             let (certificate, key) = authority::issue(&dir, &spec).map_err(cert_error)?;
             let roles = dir.join("roles.toml");
             write_role(&roles, &spec.name, role, prefix.as_ref()).map_err(|error| {
@@ -143,7 +156,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             if !global.quiet {
                 let files =
                     Files { ca: dir.join("ca.pem"), cert: certificate.clone(), key: key.clone() };
-                io::stderr().lock().write_all(post_issue_notes(files, &roles, now).as_bytes())?;
+                io::stderr().lock().write_all(ca_expiry_warnings(files, now).as_bytes())?;
             }
             vec![("cert", certificate), ("key", key), ("roles", roles)]
         }
@@ -171,14 +184,9 @@ fn check_prefix(Key(prefix): &Key, role: Role) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the notes to print after issuing a certificate: how to enforce roles, and a warning if
-/// the CA is near or past its expiry.
-fn post_issue_notes(files: Files, roles: &Path, now: Duration) -> String {
-    let mut text = format!(
-        "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; \
-         until then, every certificate has full access\n",
-        roles.display()
-    );
+/// Returns a warning for each CA that is near or past its expiry.
+fn ca_expiry_warnings(files: Files, now: Duration) -> String {
+    let mut text = String::new();
     let report = Security::open(files).ok().and_then(|security| security.report());
     for ca in report.unwrap_or_default().certificates {
         if ca.kind == Kind::Ca && ca.urgency(now) != Urgency::None {

@@ -1,4 +1,5 @@
-//! Tests the limits on the client's calls: their time, their memory and their kind of key.
+//! Tests the limits on the client's calls: their time, their memory, their streams and their kind
+//! of key.
 
 use std::time::Duration;
 
@@ -51,6 +52,53 @@ async fn scan_holds_few_large_values_after_many_small_ones() {
         }
         assert_eq!(count, 47);
     }
+}
+
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn leaked_streams_are_rejected_and_starve_no_other_client() {
+    use futures_util::stream::pending;
+    use proto::{pdpb::pd_client::PdClient, tikvpb::tikv_client::TikvClient};
+    use tonic::transport::Endpoint;
+
+    use crate::{
+        addresses,
+        processes::{EPHEMERAL_PORTS, TINYKV},
+    };
+
+    /// One stream per 256 KiB of the memory limit.
+    const SHARE: usize = 256;
+
+    // The budget belongs to a process.
+    let root = tempfile::tempdir().unwrap();
+    let dev = format!("dev --memory --config memory.limit=64MiB {}", EPHEMERAL_PORTS.join(" "));
+    let (_node, ready) = addresses::start(TINYKV, root.path(), "node", &dev);
+    let [scheduler, store] =
+        [&ready["scheduler"], &ready["stores"][0]].map(|address| address.as_str().unwrap());
+    let dial = async |address| {
+        Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
+    };
+
+    let mut pd = PdClient::new(dial(scheduler).await);
+    let mut timestamps = Vec::new();
+    for _ in 0..SHARE {
+        timestamps.push(pd.tso(pending()).await.unwrap());
+    }
+    assert_eq!(pd.tso(pending()).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+
+    // These connections want more than the whole budget, so the node closes some of them.
+    let mut batches = Vec::new();
+    for _ in 0..10 {
+        let mut tikv = TikvClient::new(dial(store).await);
+        for _ in 0..SHARE {
+            batches.extend(tikv.batch_commands(pending()).await);
+        }
+    }
+    let ends = batches.iter_mut().map(|batch| Box::pin(batch.get_mut().message()));
+    let first_end = eventually::WithDeadline::with_deadline(futures_util::future::select_all(ends));
+    assert!(first_end.await.0.is_err());
+
+    addresses::run(root.path(), &format!("put --txn key value -e {scheduler}"));
 }
 
 #[tokio::test]

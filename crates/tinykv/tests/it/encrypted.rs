@@ -27,9 +27,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     let ok = |args: &[&str]| {
         let (code, stdout, stderr) = output(TINYKV, dir, args);
         assert_eq!(code, 0, "{args:?}: {stderr}");
-        let note = "note: roles are not enforced unless every node sets security.roles-path";
-        let lines: Vec<bool> = stderr.lines().map(|line| line.starts_with(note)).collect();
-        assert_eq!(lines, vec![true; usize::from(args[1] == "issue")], "{args:?}: {stderr}");
+        assert_eq!(stderr, "", "{args:?}");
         stdout
     };
     assert_eq!(ok(&["cert", "ca", "--dir", "tls"]), "tls/ca.pem\n");
@@ -50,9 +48,11 @@ fn issued_certificates_enforce_tls_and_roles() {
         let key = format!("tls/{name}-key.pem");
         ["--ca", "tls/ca.pem", "--cert", &cert, "--key", &key].map(str::to_owned)
     };
+    // The roles hold without the file.
+    std::fs::remove_file(dir.join("tls/roles.toml")).unwrap();
     let start = files("node");
     let mut start: Vec<&str> = start.iter().map(String::as_str).collect();
-    start.extend(["dev", "--memory", "--config", "security.roles-path=tls/roles.toml"]);
+    start.extend(["dev", "--memory"]);
     start.extend(EPHEMERAL_PORTS);
     let (_cluster, ready) = Running::start(TINYKV, dir, &start);
     let endpoint = ready["scheduler"].as_str().unwrap();
@@ -149,7 +149,7 @@ fn issued_certificates_enforce_tls_and_roles() {
 }
 
 #[test]
-fn log_status_and_doctor_warn_about_expiry_and_roles() {
+fn log_status_and_doctor_warn_about_expiry() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let run = |line: &str| output(TINYKV, dir, &line.split(' ').collect::<Vec<_>>());
@@ -168,8 +168,6 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
         "node certificate \"node\" expires in",
         "client certificate \"app\" expires in",
         "CA certificate \"tinykv authority",
-        "roles are not enforced",
-        "security.roles-path",
     ];
     for command in ["status", "doctor"] {
         let (code, text, _) = run(&format!("{command} {connect}"));
@@ -178,7 +176,7 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
 
     let json = run(&format!("status -o json {connect}")).1;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
-    assert_eq!(json["roles_enforced"], false);
+    assert_eq!(json["roles_enforced"], true);
     assert_eq!(json["certificates"][0]["reported_by"].as_array().unwrap().len(), 2, "{json}");
 
     let read_log = || std::fs::read_to_string(dir.join("log")).unwrap().replace('\\', "");

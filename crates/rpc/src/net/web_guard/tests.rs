@@ -122,7 +122,8 @@ async fn certificate_names_are_known_over_tls() {
     authority::create(dir.path(), valid.clone()).unwrap();
     let hosts = vec!["kv.example".to_owned()];
     let purpose = authority::Purpose::Node;
-    let spec = authority::CertificateSpec { name: "node".to_owned(), hosts, purpose, valid };
+    let spec =
+        authority::CertificateSpec { name: "node".to_owned(), hosts, purpose, grant: None, valid };
     let (certificate, _) = authority::issue(dir.path(), &spec).unwrap();
     let router = guarded(|config| config.security.cert_path = certificate);
     let get = |host| request("GET /dashboard", &[("host", host)]);

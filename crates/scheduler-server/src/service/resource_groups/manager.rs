@@ -13,7 +13,7 @@ use proto::{
         self as pb, resource_manager_server::ResourceManager, token_bucket_request,
     },
 };
-use rpc::auth::Role;
+use rpc::{auth::Role, net::listen::while_running};
 use scheduler::etcd::Keys;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::Bytes;
@@ -137,7 +137,7 @@ impl ResourceManager for ResourceGroupService {
             let response = service.grant_all(&sender, message?).await?;
             Ok(Some((response, (service, sender, messages))))
         });
-        self.token_streams.admit(responses).map(Response::new)
+        Ok(Response::new(while_running(responses, &self.phase)))
     }
 }
 

@@ -9,7 +9,7 @@ use proto::{
     etcdserverpb::RangeRequest,
     meta_storagepb::{self as pb, event::EventType, meta_storage_server::MetaStorage},
 };
-use rpc::auth::Role;
+use rpc::{auth::Role, net::listen::while_running};
 use scheduler::etcd::{Event, KeyValue, Keys, Notification, Revision, Watcher, Watchers};
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::Bytes;
@@ -58,7 +58,7 @@ impl MetaStorage for ResourceGroupService {
     ) -> RpcResult<BoxStream<pb::WatchResponse>> {
         let (sender, request) = Sender::of(request);
         let Some((scope, keys)) = select(request.key, request.range_end) else {
-            return self.watch_streams.admit(stream::pending()).map(Response::new);
+            return Ok(Response::new(while_running(stream::pending(), &self.phase)));
         };
         sender.check_keys(&keys)?;
 
@@ -74,7 +74,7 @@ impl MetaStorage for ResourceGroupService {
 
         let responses =
             stream::try_unfold(watch, async |mut watch| Ok(Some((watch.next().await?, watch))));
-        self.watch_streams.admit(responses).map(Response::new)
+        Ok(Response::new(while_running(responses, &self.phase)))
     }
 }
 
