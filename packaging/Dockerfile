@@ -5,7 +5,7 @@
 # See docs/operating/containers.md for how to run the image.
 
 # Both stages use the same Debian release, so that the binary finds its C library.
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3
 WORKDIR /src
 COPY . .
@@ -29,6 +29,7 @@ RUN --mount=from=build,source=/packages,target=/packages \
     && apt-get install -y --no-install-recommends /packages/tinykv_*.deb curl jq \
     && rm -rf /var/lib/apt/lists/*
 USER 999:999
+# With these addresses, a node starts only with TLS or with the setting security.insecure.
 ENV TINYKV_CONFIG_FILE=/etc/tinykv/tinykv.toml \
     TINYKV_SCHEDULER__ADDR=[::]:2379 \
     TINYKV_SERVER__ADDR=[::]:20160 \

@@ -11,6 +11,8 @@ x-node: &node
     dockerfile: packaging/Dockerfile
   environment:
     TINYKV_SCHEDULER__INITIAL_CLUSTER: node1:2379,node2:2379,node3:2379
+    # The nodes serve the project's network without TLS. The host publishes them only on loopback.
+    TINYKV_SECURITY__INSECURE: "true"
     # A connection to a published port does not arrive over the container's loopback interface.
     TINYKV_HTTP__ALLOW_REMOTE: "true"
     TINYKV_HTTP__DATA_API: "true"

@@ -99,6 +99,7 @@ store:
 
 tls:
   # Enables mutual TLS. The Secret holds the nodes' certificate as ca.crt, tls.crt and tls.key.
+  # Required unless you set settings.security.insecure=true, which gives every pod full access.
   secretName: ""
   # The role of each certificate, by common name. A change needs no restart.
   roles:
@@ -121,6 +122,8 @@ backup:
   tlsSecretName: ""
   # Encrypts a new repository. The Secret holds a file from `tinykv key new` as backup.key.
   keySecretName: ""
+  # Allows backups of an encrypted cluster without keySecretName.
+  plaintext: false
   # How long to keep backups. The newest backup is always kept.
   keep: 7d
   # The maximum amount of data that a backup reads per second.

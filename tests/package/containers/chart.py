@@ -47,6 +47,7 @@ VALUES = [
     "store.settings.raftstore.split-region-check-tick-interval=1s",
 ]
 TLS_VALUES = ["tls.secretName=node-tls", "tls.roles.app=write", "backup.tlsSecretName=backup-tls"]
+INSECURE = "settings.security.insecure=true"
 KEY_VALUES = ["encryption.secretName=data-key", "backup.keySecretName=backup-key"]
 ZONE_VALUES = ["store.replicas=0", "store.zones.a=1", "store.zones.b=1", "store.zones.c=1"]
 
@@ -189,7 +190,10 @@ def check_release_upgrade(
     install(["image.repository=tinykv", "image.tag=previous"], source="previous")
 
     load = Load(app, "--raw")
-    checks.equal("the upgrade replaces all pods", upgrade(kubelet, "image.tag=next"), 6)
+    rejection = shell(f"! {UPGRADE} --set image.tag=next 2>&1")
+    checks.equal("the upgrade needs TLS or consent", INSECURE in rejection, True)
+    replaced = upgrade(kubelet, f"image.tag=next,{INSECURE}")
+    checks.equal("the upgrade replaces all pods", replaced, 6)
     load.check(checks, "the upgrade")
     load.stop()
     check_keys(app, "--raw", load, checks, "the upgrade")
@@ -291,7 +295,7 @@ def main(binary: str, *options: str) -> None:
     checks = Checks()
     has_tls = "--tls" in options
     mode = "--txn" if has_tls else "--raw"
-    values = VALUES + TLS_VALUES + KEY_VALUES + ZONE_VALUES if has_tls else VALUES
+    values = VALUES + TLS_VALUES + KEY_VALUES + ZONE_VALUES if has_tls else [*VALUES, INSECURE]
     errors = []
     threading.excepthook = lambda error: (errors.append(error), threading.__excepthook__(error))
 

@@ -35,6 +35,9 @@ server.advertise-addr: $(POD_NAME).{{ $name }}-store.{{ $domain }}:20160
 {{- $settings := include "tinykv.defaultSettings" (list $ $role $set.zone) | fromYaml }}
 {{- include "tinykv.flatten" (list $settings "" $.Values.settings) }}
 {{- include "tinykv.flatten" (list $settings "" $values.settings) }}
+{{- if not (or $.Values.tls.secretName (eq (get $settings "security.insecure") "true")) }}
+{{- fail "set tls.secretName, or set settings.security.insecure=true to give every pod full access" }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
