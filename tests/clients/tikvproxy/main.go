@@ -31,6 +31,7 @@ func main() {
 	t.checkOperatorCommandsAreRejected()
 	if t.api == "v1" {
 		t.checkDataCommands()
+		t.checkBench()
 	}
 	if t.keys == "raw" && t.api != "v1" {
 		t.checkTTL()
@@ -86,10 +87,10 @@ func (t test) checkModesAreNotGuessed() {
 
 func (t test) checkOperatorCommandsAreRejected() {
 	for _, line := range []string{
-		"status", "stores", "regions", "scheduler", "locks", "top", "barriers", "keyspaces", "verify",
-		"gc --life-time 1h", "config set gc.life-time=1h",
+		"status", "stores", "regions --raw", "scheduler", "locks", "top", "barriers", "keyspaces", "verify",
+		"gc --life-time 1h", "level", "key-mode", "config set gc.life-time=1h",
 	} {
-		t.run(t.proxy.address, line, 7, "not a tinykv cluster")
+		t.run(t.proxy.address, line, 7, "TK4109")
 	}
 }
 
@@ -103,6 +104,15 @@ func (t test) checkDataCommands() {
 	t.run(pd, "delete --raw --prefix p --yes", 7, "TiKV")
 	t.run(pd, "watch --prefix p"+kind, 7, "TiKV")
 	t.run(pd, "get plain"+kind, 0, "value")
+}
+
+func (t test) checkBench() {
+	bench := "bench ycsb-a --keys 10 --clients 2 --seconds 1 --warmup 0"
+	t.run(t.proxy.address, bench, 2, "--over raw or --over txn")
+	t.run(t.proxy.address, bench+" --over "+t.keys, 0, "deleting the benchmark's keys")
+	if count := t.run(t.source, "count --prefix tinykv-bench:", 0, ""); count != "0\n" {
+		fail("the benchmark has left keys: " + count)
+	}
 }
 
 func (t test) checkTTL() {

@@ -194,6 +194,7 @@ impl Client {
     /// Returns an error if no member responds, if the member does not exist, or if the remaining
     /// members would lack a quorum.
     pub async fn remove_member(&self, id: u64) -> Result<()> {
+        self.require_tinykv()?;
         let is_listed = |members: Vec<MemberInfo>| members.iter().any(|member| member.id == id);
         let was_member = is_listed(self.members().await?);
         let result = retry_member_change(|| self.inner.scheduler.remove_member(id)).await;
@@ -211,6 +212,7 @@ impl Client {
     /// # Errors
     /// Returns an error if no member responds, or if the transferee cannot become leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
+        self.require_tinykv()?;
         let to = to.filter(|&id| id != 0);
         let started = tokio::time::Instant::now();
         let mut next_request = Duration::ZERO;

@@ -3,6 +3,8 @@
 //! The client resends a failed write only if the store cannot have executed it. `failure` decides
 //! which transport errors prove that.
 
+mod socket;
+
 use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
@@ -11,7 +13,7 @@ use proto::health::{HealthCheckRequest, health_client::HealthClient};
 use tls::{Protocol, Security, Stream};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
+    time::{error::Elapsed, timeout},
 };
 use tonic::{
     Status,
@@ -24,6 +26,7 @@ use types::{
     parse::{AddressError, address},
 };
 
+use self::socket::Socket;
 use super::liveness::{Liveness, enable_keepalive};
 use crate::{Error, Result, request::Failure};
 
@@ -188,7 +191,7 @@ impl Dialer {
     /// error, the caller could not tell that the request was never sent.
     fn connector(
         &self,
-    ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send>
+    ) -> impl Service<Uri, Response = TokioIo<Socket>, Error = io::Error, Future: Send>
     + Send
     + Clone
     + use<> {
@@ -207,19 +210,24 @@ impl Dialer {
                     send_preface(stream, preface).await
                 };
 
-                let connected = match liveness {
-                    Some(liveness) => {
-                        liveness.dial(connect_timeout, connecting).await.inspect(enable_keepalive)
-                    }
-                    None => match timeout(connect_timeout, connecting).await {
-                        Ok(connected) => connected,
-                        Err(_) => Err(io::ErrorKind::TimedOut.into()),
-                    },
+                let Some(liveness) = liveness else {
+                    let stream =
+                        timeout(connect_timeout, connecting).await.map_err(timed_out)??;
+                    return Ok::<_, io::Error>(TokioIo::new(Socket::new(stream)));
                 };
-                connected.map(TokioIo::new)
+
+                let stream = liveness.dial(connect_timeout, connecting).await?;
+                enable_keepalive(&stream);
+                let mut socket = Socket::new(stream);
+                timeout(connect_timeout, socket.wait_for_server()).await.map_err(timed_out)??;
+                Ok(TokioIo::new(socket))
             }
         })
     }
+}
+
+fn timed_out(_: Elapsed) -> io::Error {
+    io::ErrorKind::TimedOut.into()
 }
 
 /// Opens a plaintext TCP connection as tonic does. If the host has several IP addresses, uses the

@@ -24,7 +24,8 @@ impl Client {
     }
 
     /// Fails if the cluster runs TiKV.
-    pub(super) fn require_tinykv(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn require_tinykv(&self) -> Result<()> {
         if self.is_tikv() { Err(not_tinykv(self.cluster_id())) } else { Ok(()) }
     }
 

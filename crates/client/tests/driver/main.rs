@@ -284,6 +284,27 @@ async fn unreachable_store_error_includes_address() {
 }
 
 #[tokio::test]
+async fn write_is_retried_if_the_store_never_served_its_connection() {
+    let cluster = Cluster::start(1, 1);
+    let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
+    let store = client.stores().await.unwrap().remove(0).address;
+
+    // Like a stopping store, the proxy closes its first connection without a response.
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    cluster.move_store(1, proxy.local_addr().unwrap().to_string());
+    tokio::spawn(async move {
+        let (first, _) = proxy.accept().await.unwrap();
+        first.readable().await.unwrap();
+        drop(first);
+        while let Ok((mut inbound, _)) = proxy.accept().await {
+            let mut outbound = TcpStream::connect(&store).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut inbound, &mut outbound).await });
+        }
+    });
+    assert_eq!(client.raw().put("a", "1").await, Ok(()));
+}
+
+#[tokio::test]
 async fn unresponsive_store_hits_attempt_timeout() {
     let cluster = Cluster::start(1, 1);
     let call = CallOptions { attempt: Duration::from_millis(500), ..CallOptions::default() };

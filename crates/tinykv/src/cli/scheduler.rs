@@ -74,6 +74,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     let wants_leader = matches!(args.action, Some(Action::Leader));
     let members = block_on(async {
         let client = connect(global).await?;
+        client.require_tinykv()?;
         let result = match args.action {
             None | Some(Action::Members | Action::Leader | Action::Priority { .. }) => Ok(()),
             Some(Action::Transfer { id }) => client.transfer_leader(id).await,

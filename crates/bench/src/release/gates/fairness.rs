@@ -55,6 +55,7 @@ pub(super) async fn run(args: &GatesArgs) -> Result<Vec<Gate>, Error> {
 /// Keeps overwriting each key for `length`. Returns the throughput in MB/s.
 async fn write(endpoints: &[String], keys: &[Bytes], length: Duration) -> Result<f64, Error> {
     let raw = Client::connect(endpoints, client::Options::default()).await?.raw();
+    let raw = raw.with_ambiguous_writes(client::AmbiguousWrites::Retry);
     let value: Bytes = (0..limits::VALUE_BYTES_MAX).map(|_| fastrand::u8(..)).collect();
 
     let start = clock::now();

@@ -11,7 +11,7 @@ use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp};
 
 use super::COPY_SOURCE;
 use crate::{
-    Client, ClusterState, Error, Result,
+    Client, Error, Result,
     shell::{keyspace::Scope, scheduler::check},
 };
 
@@ -19,12 +19,6 @@ use crate::{
 const PROBE_KEY: &str = "probe";
 
 impl Client {
-    /// The same as [`Client::cluster_state`].
-    #[doc(hidden)]
-    pub async fn reported_state(&self) -> Result<ClusterState> {
-        self.cluster_state().await
-    }
-
     /// Derives the API mode from the V1 reads that a store rejects. A TTL request cannot serve as
     /// the probe, because it crashes a TiKV store that has no TTLs.
     ///
