@@ -284,6 +284,48 @@ def test_undetermined_commit_is_not_retried(tinykv_cluster):
     assert len(attempts) == 1
 
 
+def test_manual_repeats_an_undetermined_payment_safely(tinykv_client, tinykv_cluster):
+    [recipe] = re.findall(r"```python\n([^`]*?def pay\([^`]*?)\n\n\nwith ", MANUAL.read_text())
+    namespace = {}
+    exec(recipe, namespace)
+    pay = namespace["pay"]
+    tinykv_client.put("balance", "100")
+
+    @tinykv.transactional
+    def pay_before_a_pause(txn):
+        pay(txn, "request/1", 70)
+        tinykv_cluster.faults.pause("store-1")
+
+    with tinykv.Client(tinykv_cluster.endpoints, timeout=2) as impatient:
+        with pytest.raises(tinykv.UndeterminedError):
+            pay_before_a_pause(impatient)
+        tinykv_cluster.faults.resume("store-1")
+
+    # The first attempt may commit before or during the second one, or never.
+    assert [pay(tinykv_client, "request/1", 70) for _ in range(2)] == ["paid", "paid"]
+    assert pay(tinykv_client, "request/2", 70) == "insufficient funds"
+    assert tinykv_client.get("balance") == b"30"
+
+
+@pytest.mark.parametrize("resend_writes", [False, True])
+def test_raw_write_is_resent_only_on_request(tinykv_cluster, resend_writes):
+    faults = tinykv_cluster.faults
+    with tinykv.Client(tinykv_cluster.endpoints, timeout=60, resend_writes=resend_writes) as client:
+        client.raw.put("a", "1")
+        faults.pause("store-1")
+
+        # The failed read outlasts the put's first attempt, which ends after 5 s.
+        with ThreadPoolExecutor(1) as pool:
+            put = pool.submit(client.raw.put, "a", "2")
+            with tinykv.Client(tinykv_cluster.endpoints, timeout=7) as other:
+                with pytest.raises(tinykv.UnavailableError):
+                    other.raw.get("a")
+            if not resend_writes:
+                assert isinstance(put.exception(), tinykv.UndeterminedError)
+            faults.resume("store-1")
+            assert (put.exception() is None) == resend_writes
+
+
 def test_cancelled_task_leaves_no_lock(tinykv_client, tinykv_cluster):
     holder = tinykv_client.begin("pessimistic")
     holder.lock(["b"])
@@ -369,15 +411,9 @@ def test_daemon_keeps_its_own_descriptors(tinykv_cluster, pairs):
     subprocess.run(command, check=True, timeout=120)
 
 
-def test_remedy_of_a_conflict_loses_no_update(tinykv_client):
-    def collide():
-        with tinykv_client.transaction() as txn:
-            txn.put("n", "1")
-            tinykv_client.put("n", "0")
-
-    with pytest.raises(tinykv.ConflictError) as conflict:
-        collide()
-    [read] = re.findall(r"\bget\w*", conflict.value.remedy)
+@pytest.mark.parametrize("read", ["get", "get_for_update"])
+def test_pessimistic_transactions_lose_no_update(tinykv_client, read):
+    tinykv_client.put("n", "0")
 
     @tinykv.transactional(mode="pessimistic")
     def add(txn):
@@ -386,6 +422,28 @@ def test_remedy_of_a_conflict_loses_no_update(tinykv_client):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(add, [tinykv_client] * 100))
     assert tinykv_client.get("n") == b"100"
+
+
+def test_pessimistic_write_conflicts_only_after_an_outdated_read(client):
+    client.put("balance", "100")
+    txn = client.begin("pessimistic")
+    assert txn.get("balance") == b"100"
+    client.put("balance", "150")
+    client.put("unread", "1")
+
+    txn.put("unread", "2")
+    with pytest.raises(tinykv.ConflictError, match="balance"):
+        txn.put("balance", "90")
+    txn.rollback()
+    assert client.get("balance") == b"150"
+
+
+def test_only_the_named_mode_allows_write_skew(client):
+    first, second = client.begin("optimistic"), client.begin("optimistic")
+    for txn, key in [(first, "a"), (second, "b")]:
+        assert list(txn.scan()) == []
+        txn.put(key, "alone")
+    assert first.commit() < second.commit()
 
 
 def test_many_conflicts_log_one_warning_without_the_key(tinykv_client, caplog, monkeypatch):
@@ -435,8 +493,9 @@ def test_arguments_in_their_usual_forms(client):
     for time in (tinykv.to_datetime(commit_ts), datetime.now()):
         with client.snapshot(time) as snapshot:
             assert snapshot.get("a") == b"1"
-    with pytest.warns(RuntimeWarning, match="Unix time"), client.snapshot(1_800_000_000):
-        assert tinykv.__version__ == importlib.metadata.version("tinykv")
+    with pytest.raises(ValueError, match="Unix time"), client.snapshot(1_800_000_000):
+        pass
+    assert tinykv.__version__ == importlib.metadata.version("tinykv")
 
 
 def test_decorator_takes_keywords_and_snapshots(tinykv_client):
@@ -451,7 +510,7 @@ def test_decorator_takes_keywords_and_snapshots(tinykv_client):
 def test_function_keeps_its_isolation_in_a_pessimistic_transaction(tinykv_client, declared):
     txn = tinykv_client.begin("pessimistic")
     increment(tinykv_client, "n")
-    tinykv.transactional(mode=declared)(increment.__wrapped__)(txn, "n")
+    tinykv.transactional(mode=declared)(lambda txn: txn.put("copy", txn.get("n") or "0"))(txn)
     with pytest.raises(tinykv.ConflictError):
         txn.commit()
 
@@ -466,13 +525,12 @@ def test_scan_sees_its_transaction_as_of_its_start(client):
         txn.rollback()
 
 
-@pytest.mark.filterwarnings("error::FutureWarning")
-def test_lone_bound_warns_before_it_acts(client):
+def test_lone_bound_is_rejected(client):
     client.raw.put("b", "1")
     with client.transaction() as txn:
         methods = [client.raw.delete_range, client.raw.watch, client.watch, txn.delete_range]
         for method in methods:
-            with pytest.raises(FutureWarning, match="prefix"):
+            with pytest.raises(ValueError, match="prefix"):
                 method("a")
         assert client.raw.get("b") == b"1"
 

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use client::{CertificateFiles, Options, Pair, Security, TimeToLive};
+use client::{AmbiguousWrites, CertificateFiles, Options, Pair, Security, TimeToLive};
 use pyo3::{
     exceptions::{PyKeyError, PyValueError},
     prelude::*,
@@ -70,6 +70,7 @@ impl Connection {
         tls: Option<[PathBuf; 3]>,
         keyspace: Option<String>,
         timeout: Seconds,
+        resend_writes: bool,
     ) -> Result<Connection, Failure> {
         let security = match tls {
             None => Security::default(),
@@ -78,6 +79,9 @@ impl Connection {
         };
         let mut options = Options { connections_per_store: 1, ..Options::default() };
         options.call.timeout = timeout.0;
+        if resend_writes {
+            options.call.ambiguous_writes = AmbiguousWrites::Retry;
+        }
 
         let settings = Arc::new(Settings { endpoints, options, security, keyspace });
         let cluster = Local::new(Cluster::new(Process::current(py)?, &settings));
@@ -102,8 +106,8 @@ impl Connection {
         self.read(|cluster| async move {
             let txns = cluster.txns().await?;
             let txn = match mode.as_str() {
-                "serializable" => txns.begin_serializable().await?,
-                "optimistic" => txns.begin().await?,
+                "serializable" => txns.begin().await?,
+                "optimistic" => txns.begin_optimistic().await?,
                 "pessimistic" => txns.begin_pessimistic().await?,
                 _ => {
                     let message = format!(

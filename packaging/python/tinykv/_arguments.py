@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import warnings
 from datetime import datetime
 from typing import Any, Callable, Mapping, TypeVar, cast
 
@@ -38,8 +37,7 @@ def read_timestamp(at: int | datetime | None) -> int | None:
     if isinstance(at, datetime):
         return to_timestamp(at)
     if isinstance(at, int) and at in _UNIX_TIMES:
-        message = f"{at} looks like a Unix time, but is taken as a timestamp: pass a datetime"
-        warnings.warn(message, RuntimeWarning, stacklevel=4)
+        raise ValueError(f"{at} is a Unix time, not a timestamp: pass a datetime")
     return at
 
 
@@ -49,17 +47,16 @@ def to_token(since: Since) -> str | None:
     return since if since is None or isinstance(since, str) else str(read_timestamp(since))
 
 
-def warns_of_lone_bound(method: F) -> F:
-    """Warns before a call such as `delete_range("cache/")`, which also selects all later keys."""
+def rejects_lone_bound(method: F) -> F:
+    """Rejects a call such as `delete_range("cache/")`, which would select all later keys too."""
 
     def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         is_lone = len(args) == 1 and args[0] is not None and kwargs.get("prefix") is None
         if is_lone and "end" not in kwargs:
-            message = (
-                f"{method.__name__}() with one bound selects ALL later keys, and will become an "
-                "error: pass prefix=..., or end=None for an open end"
+            raise ValueError(
+                f"{method.__name__}() with one bound would select all later keys: "
+                "pass prefix=..., or end=None for an open end"
             )
-            warnings.warn(message, FutureWarning, stacklevel=3)
 
     def call(self: object, *args: Any, **kwargs: Any) -> Any:
         check(args, kwargs)

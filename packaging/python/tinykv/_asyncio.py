@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, AsyncIterator, Iterable
 from ._arguments import (
     check_bounded,
     read_timestamp,
+    rejects_lone_bound,
     to_list,
     to_token,
-    warns_of_lone_bound,
     watched,
 )
 from ._errors import UnavailableError
@@ -73,6 +73,9 @@ class AsyncClient(_Reads):
     `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
     127.0.0.1:2379. `timeout` limits each call, including its retries.
 
+    A raw write whose response is lost raises UndeterminedError. `resend_writes` resends it instead,
+    which is safe only if no other client writes the same keys.
+
     Each read or write of the client itself is a transaction of its own.
     """
 
@@ -83,8 +86,9 @@ class AsyncClient(_Reads):
         tls: TLS | None = None,
         keyspace: str | None = None,
         timeout: Seconds = 10.0,
+        resend_writes: bool = False,
     ) -> None:
-        self._connection = new_connection(endpoints, tls, keyspace, timeout)
+        self._connection = new_connection(endpoints, tls, keyspace, timeout, resend_writes)
         super().__init__(self._connection.reader(raw=False))
 
     @property
@@ -121,7 +125,7 @@ class AsyncClient(_Reads):
         finally:
             reader.close()
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     async def watch(
         self,
         start: Bound = None,
@@ -194,7 +198,7 @@ class AsyncRawKeys(_Reads):
         """Deletes those keys that exist."""
         await run(self._connection.batch_delete(keys))
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     async def delete_range(
         self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
     ) -> None:
@@ -212,7 +216,7 @@ class AsyncRawKeys(_Reads):
         """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
         return await run(self._connection.ttl(key))
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     async def watch(
         self,
         start: Bound = None,
@@ -268,7 +272,7 @@ class AsyncTransaction(_Reads):
         """Deletes `key` if it exists."""
         await run(self._native.delete(key))
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     async def delete_range(
         self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
     ) -> int:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Iterable, Iterator
 from ._arguments import (
     check_bounded,
     read_timestamp,
+    rejects_lone_bound,
     to_list,
     to_token,
-    warns_of_lone_bound,
     watched,
 )
 from ._errors import UnavailableError
@@ -72,6 +72,9 @@ class Client(_Reads):
     `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
     127.0.0.1:2379. `timeout` limits each call, including its retries.
 
+    A raw write whose response is lost raises UndeterminedError. `resend_writes` resends it instead,
+    which is safe only if no other client writes the same keys.
+
     Each read or write of the client itself is a transaction of its own.
     """
 
@@ -82,8 +85,9 @@ class Client(_Reads):
         tls: TLS | None = None,
         keyspace: str | None = None,
         timeout: Seconds = 10.0,
+        resend_writes: bool = False,
     ) -> None:
-        self._connection = new_connection(endpoints, tls, keyspace, timeout)
+        self._connection = new_connection(endpoints, tls, keyspace, timeout, resend_writes)
         super().__init__(self._connection.reader(raw=False))
         self._connection.connect().wait()
 
@@ -119,7 +123,7 @@ class Client(_Reads):
         finally:
             reader.close()
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     def watch(
         self,
         start: Bound = None,
@@ -189,7 +193,7 @@ class RawKeys(_Reads):
         """Deletes those keys that exist."""
         self._connection.batch_delete(keys).wait()
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> None:
         """Deletes the keys that a scan with the same bounds returns."""
         check_bounded(start, end, prefix)
@@ -205,7 +209,7 @@ class RawKeys(_Reads):
         """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
         return self._connection.ttl(key).wait()
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     def watch(
         self,
         start: Bound = None,
@@ -261,7 +265,7 @@ class Transaction(_Reads):
         """Deletes `key` if it exists."""
         self._native.delete(key).wait()
 
-    @warns_of_lone_bound
+    @rejects_lone_bound
     def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Deletes the keys that a scan with the same bounds returns, and returns their number."""
         check_bounded(start, end, prefix)

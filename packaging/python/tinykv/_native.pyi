@@ -48,7 +48,12 @@ class Watch:
 
 class Connection:
     def __init__(
-        self, endpoints: list[str], tls: TLS | None, keyspace: str | None, timeout: Seconds
+        self,
+        endpoints: list[str],
+        tls: TLS | None,
+        keyspace: str | None,
+        timeout: Seconds,
+        resend_writes: bool,
     ) -> None: ...
     def connect(self) -> Call[object]: ...
     def close(self) -> Call[bool]: ...

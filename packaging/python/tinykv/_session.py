@@ -35,6 +35,7 @@ def new_connection(
     tls: TLS | None,
     keyspace: str | None,
     timeout: Seconds,
+    resend_writes: bool,
 ) -> Connection:
     # The rest of the package also works where the native module cannot load.
     is_supported = sys.implementation.name == "cpython" and sys.version_info >= _PYTHON_MIN
@@ -49,7 +50,7 @@ def new_connection(
     is_named = "TINYKV_ENDPOINTS" in os.environ and set(addresses) <= set(default)
     if tls is None and (endpoints is None or is_named):
         tls = _tls_from_environment()
-    return Connection(addresses, tls, keyspace, timeout)
+    return Connection(addresses, tls, keyspace, timeout, resend_writes)
 
 
 def _split(endpoints: str | Iterable[str]) -> list[str]:
