@@ -51,10 +51,13 @@ struct Program<'a> {
     locks: client::RawClient,
     txn: Transaction,
     is_serializable: bool,
+    is_pessimistic: bool,
     /// The data as the transaction sees it, and as other clients do.
     view: Data,
     committed: Data,
     written: BTreeSet<Bytes>,
+    /// The keys that a get has read from the snapshot.
+    read: BTreeSet<Bytes>,
     /// The keys whose change by another client must fail the commit.
     validated: BTreeSet<Bytes>,
     changed_by_others: BTreeSet<Bytes>,
@@ -74,17 +77,21 @@ impl Program<'_> {
             0..3 => self.get(key).await,
             3..7 => {
                 let put = self.txn.put(key.clone(), value.clone());
-                if cancellable(rng, put).await.transpose().unwrap().is_some() {
+                let Some(result) = cancellable(rng, put).await else { return };
+                if self.check_write(result, [&key]).is_some() {
                     self.view.insert(key.clone(), value);
                     self.written.insert(key);
                 }
             }
             7 | 8 => {
                 let range = if rng.chance(0.3) { range } else { KeyRange::point(&key) };
-                if let Some(count) = cancellable(rng, self.txn.delete_range(range.clone())).await {
+                let deletion = self.txn.delete_range(range.clone());
+                let Some(result) = cancellable(rng, deletion).await else { return };
+                let keys = self.view.keys().filter(|key| range.contains(key));
+                if let Some(count) = self.check_write(result, keys) {
                     let deleted: Data =
                         self.view.extract_if(.., |key, _| range.contains(key)).collect();
-                    assert_eq!(count, Ok(deleted.len()));
+                    assert_eq!(count, deleted.len());
                     self.written.extend(deleted.into_keys());
                 }
             }
@@ -105,14 +112,36 @@ impl Program<'_> {
         }
     }
 
+    /// Checks that a write of `keys` conflicts if it would lose an update, and only after a change.
+    fn check_write<'k, T>(
+        &self,
+        result: client::Result<T>,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Option<T> {
+        let mut changed = keys
+            .into_iter()
+            .filter(|key| self.is_pessimistic && self.changed_by_others.contains(*key));
+        match &result {
+            Ok(_) => assert!(!changed.any(|key| self.read.contains(key)), "an update was lost"),
+            Err(error) => {
+                assert!(error.kind() == Kind::Conflict && changed.next().is_some(), "{error}")
+            }
+        }
+        result.ok()
+    }
+
     async fn get(&mut self, key: Bytes) {
         let Some(value) = cancellable(&mut self.rng, self.txn.get(key.clone())).await else {
             return;
         };
         assert_eq!(value.unwrap().as_ref(), self.view.get(&key));
-        if self.is_serializable && !self.written.contains(&key) {
-            self.validated.insert(key);
+        if self.written.contains(&key) {
+            return;
         }
+        if self.is_serializable {
+            self.validated.insert(key.clone());
+        }
+        self.read.insert(key);
     }
 
     fn open_scan(&mut self, range: KeyRange) {
@@ -205,8 +234,8 @@ async fn random_programs_match_the_model() {
         println!("seed {seed}");
         let committed = read_all(txns).await;
         let txn = match seed % 3 {
-            0 => txns.begin_serializable().await,
-            1 => txns.begin().await,
+            0 => txns.begin().await,
+            1 => txns.begin_optimistic().await,
             _ => txns.begin_pessimistic().await,
         };
 
@@ -216,9 +245,11 @@ async fn random_programs_match_the_model() {
             locks: client.raw().with_cf(Cf::Lock),
             txn: txn.unwrap(),
             is_serializable: seed % 3 == 0,
+            is_pessimistic: seed % 3 == 2,
             view: committed.clone(),
             committed,
             written: BTreeSet::new(),
+            read: BTreeSet::new(),
             validated: BTreeSet::new(),
             changed_by_others: BTreeSet::new(),
             scans: Vec::new(),

@@ -29,8 +29,8 @@ async fn phantom_commits_only_under_snapshot_isolation() {
         let cluster = Cluster::builder().api(api).start().await.unwrap();
         let txns = cluster.patient_client().await.txn();
         let mut first = txns.begin().await.unwrap();
-        let mut snapshot_isolated = txns.begin().await.unwrap();
-        let mut serializable = txns.begin_serializable().await.unwrap();
+        let mut snapshot_isolated = txns.begin_optimistic().await.unwrap();
+        let mut serializable = txns.begin().await.unwrap();
         let reader = txns.begin_serializable().await.unwrap();
 
         book(&mut first, 1).await.unwrap();

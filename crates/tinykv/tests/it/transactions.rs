@@ -83,6 +83,7 @@ async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     let mut loser = txns.begin().await.unwrap();
     let mut winner = txns.begin().await.unwrap();
     let mut pessimistic = txns.begin_pessimistic().await.unwrap();
+    let mut outdated = txns.begin_pessimistic().await.unwrap();
     loser.put("a", "lost").await.unwrap();
     winner.put("a", "won").await.unwrap();
     winner.commit().await.unwrap();
@@ -91,10 +92,11 @@ async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     assert_eq!(error.kind(), Kind::Conflict);
 
     assert_eq!(
-        pessimistic.get("a").await.unwrap(),
+        outdated.get("a").await.unwrap(),
         None,
         "a plain read should not see a commit after the start timestamp"
     );
+    assert_eq!(outdated.get_for_update("a").await.unwrap_err().kind(), Kind::Conflict);
     assert_eq!(pessimistic.get_for_update("a").await.unwrap(), Some("won".into()));
     let mut second = txns.begin_pessimistic().await.unwrap();
     let locking = tokio::spawn(async move {
