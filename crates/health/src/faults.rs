@@ -33,9 +33,9 @@ pub(crate) const CLOSE_CONNECTIONS: &str = "find the client that leaks connectio
      log, or raise the node's open-file limit and memory.limit";
 
 pub(crate) const MISSING_FILES: &str = "lacks a file that it needs to restart";
-pub(crate) const RESTORE_FILES: &str = "keep the node running; its log names the file: put a key or \
-     a certificate back, or recreate the data directory so that the node can rewrite its files; if \
-     data is lost, take a backup now";
+pub(crate) const RESTORE_FILES: &str = "keep the node running; its log names the file and a remedy: \
+     put a key or a certificate back, or undo the rename or the mount of its directory; if data is \
+     lost, take a backup now";
 
 /// The response to `GET /pd/api/v1/faults`. Fields may be added, but not renamed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use config::{ApiModeSource, Config, StartError, StopCause};
 use runtime::{
     Clock, Fs,
     file_guard::{FileGuard, Kind, Outcomes},
-    real::{RealClock, RealFs},
+    real::{AnchoredFs, RealClock},
     retry_fs::Retrying,
 };
 use tokio::{net::TcpListener, sync::watch};
@@ -120,8 +120,9 @@ fn log_outcomes(outcomes: &Outcomes) {
 impl Process {
     /// Creates a running process with the real clock and file system.
     pub fn new(access: Access) -> Process {
-        let fs = Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier));
-        let files = FileGuard::new(fs.clone());
+        let dirs = Arc::new(AnchoredFs::default());
+        let fs = Retrying::<dyn Fs>::new(dirs.clone(), Arc::new(DescriptorSupplier));
+        let files = FileGuard::new(dirs, fs.clone());
         Process {
             clock: Arc::new(RealClock::new()),
             fs: files.wrap(fs, kind_of),
@@ -145,9 +146,6 @@ impl Process {
     ) {
         const INTERVAL: Duration = Duration::from_secs(5);
 
-        if !config.is_in_memory() {
-            self.files.set_data_dir(&config.node.data_dir);
-        }
         self.files.add_check(move || check_security_files(&config, &check_keys));
 
         let mut is_draining = false;

@@ -4,7 +4,10 @@
 //! A file lives on while it is open, so a node would keep acknowledging writes to it. The guard
 //! keeps each such file open, and compares it with the file at its path. A descriptor does not
 //! survive a truncation, so the guard also keeps small files in memory. While a Raft log cannot be
-//! written back, the logs behave like a full disk.
+//! written back, or a directory is displaced ([`AnchoredFs`]), the logs behave like a full disk.
+//!
+//! Another file that has taken a guarded name may be the only copy of its data. The guard reports
+//! it, and keeps the node from replacing or deleting it.
 //!
 //! SSTs are too many for that. The engine checks them, through [`FileGuard::add_check`].
 
@@ -15,7 +18,7 @@ use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -27,6 +30,7 @@ pub use self::guarded::{Source, write_back};
 use crate::{
     File, Fs,
     fs::{FileLock, Stat},
+    real::AnchoredFs,
 };
 
 /// The damaged files that a check has found, and whether it has restored each.
@@ -50,7 +54,7 @@ pub enum Kind {
 /// The files that a process needs to start again.
 pub struct FileGuard {
     fs: Arc<dyn Fs>,
-    data_dir: OnceLock<PathBuf>,
+    dirs: Arc<AnchoredFs>,
     /// A file's name changes only under this lock.
     files: Mutex<Files>,
     checks: Mutex<Vec<Check>>,
@@ -67,11 +71,11 @@ struct GuardedFs {
 }
 
 impl FileGuard {
-    /// Creates a guard that restores files through `fs`.
-    pub fn new(fs: Arc<dyn Fs>) -> Arc<FileGuard> {
+    /// Creates a guard that restores files through `fs`, which must wrap `dirs`.
+    pub fn new(dirs: Arc<AnchoredFs>, fs: Arc<dyn Fs>) -> Arc<FileGuard> {
         Arc::new(FileGuard {
             fs,
-            data_dir: OnceLock::new(),
+            dirs,
             files: Mutex::default(),
             checks: Mutex::default(),
             has_lost_log: Arc::default(),
@@ -79,10 +83,9 @@ impl FileGuard {
         })
     }
 
-    /// Lets the guard recreate missing directories while `data_dir` exists. It never recreates
-    /// `data_dir`, which may be on a volume that is gone, or have been removed on purpose.
-    pub fn set_data_dir(&self, data_dir: &Path) {
-        self.data_dir.get_or_init(|| data_dir.to_owned());
+    /// Returns the file system that every guarded one must wrap.
+    pub fn dirs(&self) -> &Arc<AnchoredFs> {
+        &self.dirs
     }
 
     /// Guards the files of `inner` that have a kind, from their first use until their removal.
@@ -103,8 +106,9 @@ impl FileGuard {
     /// restored or has newly gone missing.
     pub fn check(&self) -> Outcomes {
         let files = self.files.lock().clone();
-        let mut outcomes = Vec::new();
-        let mut has_lost_log = false;
+        let displaced = self.dirs.find_displaced().into_iter();
+        let mut outcomes = Vec::from_iter(displaced.map(|(dir, error)| (dir, Err(error))));
+        let mut has_lost_log = !outcomes.is_empty();
         for (path, file) in files {
             if !file.is_damaged(&*self.fs, &path) {
                 continue;
@@ -137,32 +141,7 @@ impl FileGuard {
         let Some(file) = files.get(path).filter(|file| file.is_damaged(&*self.fs, path)) else {
             return Ok(false);
         };
-        self.in_dir(path.parent(), || file.restore(&*self.fs, path)).map(|()| true)
-    }
-
-    /// Runs `operation`, and repeats it after recreating `dir` if that is missing.
-    fn in_dir<T>(
-        &self,
-        dir: Option<&Path>,
-        operation: impl Fn() -> io::Result<T>,
-    ) -> io::Result<T> {
-        let (data_dir, dir) = match (operation(), self.data_dir.get().zip(dir)) {
-            (Err(error), Some(dirs)) if error.kind() == io::ErrorKind::NotFound => dirs,
-            (result, _) => return result,
-        };
-        if !self.fs.exists(data_dir)? {
-            // A node outlasts a full disk. Any other error would stop it, and close its files.
-            let message = format!("the data directory {} is missing", data_dir.display());
-            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
-        }
-
-        let missing = dir.ancestors().take_while(|dir| matches!(self.fs.stat(dir), Ok(None)));
-        let count = missing.count();
-        self.fs.create_dir_all(dir)?;
-        for parent in dir.ancestors().skip(1).take(count) {
-            self.fs.sync_dir(parent)?;
-        }
-        operation()
+        file.restore(&*self.fs, path).map(|()| true)
     }
 }
 
@@ -177,7 +156,7 @@ impl GuardedFs {
     fn unlink(&self, path: &Path, remove: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
         // Freeing a large file is slow, so that happens without the lock.
         let Some(file) = self.guard.files.lock().remove(path) else { return remove() };
-        let removed = if matches!(self.stat(path), Ok(None)) { Ok(true) } else { remove() };
+        let removed = if file.has_lost_name(self, path) { Ok(true) } else { remove() };
         if !matches!(removed, Ok(true)) {
             self.guard.files.lock().insert(path.to_owned(), file);
         }
@@ -204,12 +183,11 @@ impl GuardedFs {
 
 impl Fs for GuardedFs {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let open = || self.guard.in_dir(path.parent(), || self.inner.open(path));
-        let Some(kind) = (self.kind_of)(path) else { return open() };
+        let Some(kind) = (self.kind_of)(path) else { return self.inner.open(path) };
 
         // Opening a deleted file would create an empty one.
         self.restore_if_possible(&self.guard.files.lock(), path)?;
-        let file = open()?;
+        let file = self.inner.open(path)?;
         let guarded = self.register(path, kind, &file)?;
         let is_blocked = (kind == Kind::Log).then(|| Arc::clone(&self.guard.has_lost_log));
         Ok(Arc::new(GuardedFile::new(guarded, file, is_blocked)))
@@ -230,6 +208,7 @@ impl Fs for GuardedFs {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut files = self.guard.files.lock();
         self.restore_if_possible(&files, from)?;
+        self.restore_if_possible(&files, to)?;
         self.inner.rename(from, to)?;
 
         files.remove(to);
@@ -276,8 +255,7 @@ impl Fs for GuardedFs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // A missing directory means that the fsync has not started.
-        self.guard.in_dir(Some(path), || self.inner.sync_dir(path))
+        self.inner.sync_dir(path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
@@ -299,11 +277,16 @@ mod tests {
     use crate::real::RealFs;
 
     fn guard(dir: &Path) -> (Arc<FileGuard>, Arc<dyn Fs>) {
-        let guard = FileGuard::new(Arc::new(RealFs));
-        guard.set_data_dir(dir);
+        let dirs = Arc::new(AnchoredFs::default());
+        let lock = dirs.lock(&dir.join("LOCK")).unwrap();
+        let guard = FileGuard::new(dirs.clone(), dirs.clone());
+        guard.add_check(move || {
+            assert!(lock.is_some());
+            Vec::new()
+        });
         let kind_of =
             |path: &Path| Some(if path.ends_with("log") { Kind::Log } else { Kind::Metadata });
-        (guard.clone(), guard.wrap(Arc::new(RealFs), kind_of))
+        (guard.clone(), guard.wrap(dirs, kind_of))
     }
 
     #[test]
@@ -316,8 +299,8 @@ mod tests {
         fs.remove(&old).unwrap();
         let file = fs.open(&log).unwrap();
 
-        RealFs.replace(&log, b"other").unwrap();
-        std::fs::write(&format, b"FORMAT").unwrap();
+        RealFs.replace(&log, b"").unwrap();
+        std::fs::write(&format, b"for").unwrap();
         file.write_all_at(b"a", 0).unwrap();
         assert_eq!(guard.check().len(), 2);
         file.write_all_at(b"b", 1).unwrap();
@@ -325,8 +308,31 @@ mod tests {
         assert!(guard.check().is_empty() && !guard.lacks_files());
         assert_eq!(RealFs.read(&log).unwrap().unwrap(), b"ab");
         assert_eq!(RealFs.read(&format).unwrap().unwrap(), b"format");
-        assert_eq!(RealFs.read(&log.with_extension("displaced")).unwrap().unwrap(), b"other");
         assert!(!old.exists());
+    }
+
+    #[test]
+    fn other_contents_are_reported_and_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let [replaced, overwritten] = ["a", "b"].map(|name| dir.path().join(name));
+        let (guard, fs) = guard(dir.path());
+        fs.replace(&replaced, b"ours").unwrap();
+        fs.replace(&overwritten, b"ours").unwrap();
+        RealFs.replace(&replaced, b"theirs").unwrap();
+        std::fs::write(&overwritten, b"theirs").unwrap();
+
+        assert!(matches!(guard.check()[..], [(_, Err(_)), (_, Err(_))]));
+        for path in [&replaced, &overwritten] {
+            assert_eq!(fs.replace(path, b"new").unwrap_err().kind(), io::ErrorKind::StorageFull);
+        }
+        fs.remove(&replaced).unwrap();
+        for path in [&replaced, &overwritten] {
+            assert_eq!(std::fs::read(path).unwrap(), b"theirs");
+        }
+
+        std::fs::rename(&overwritten, dir.path().join("elsewhere")).unwrap();
+        assert!(matches!(guard.check()[..], [(_, Ok(()))]));
+        assert_eq!(std::fs::read(&overwritten).unwrap(), b"ours");
     }
 
     #[test]
@@ -372,16 +378,18 @@ mod tests {
     #[test]
     fn log_accepts_no_write_until_the_data_directory_is_back() {
         let dir = tempfile::tempdir().unwrap();
-        let (guard, fs) = guard(dir.path());
-        let file = fs.open(&dir.path().join("store/raft/log")).unwrap();
+        let [data, moved] = ["data", "moved"].map(|name| dir.path().join(name));
+        RealFs.create_dir_all(&data).unwrap();
+        let (guard, fs) = guard(&data);
+        let file = fs.open(&data.join("log")).unwrap();
 
-        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::rename(&data, &moved).unwrap();
         assert!(matches!(guard.check()[..], [(_, Err(_))]));
         assert!(guard.check().is_empty() && guard.lacks_files());
         assert_eq!(file.write_all_at(b"a", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
 
         // Another missing file blocks nothing.
-        RealFs.create_dir_all(dir.path()).unwrap();
+        std::fs::rename(&moved, &data).unwrap();
         guard.add_check(|| vec![("key".into(), Err(io::ErrorKind::NotFound.into()))]);
         guard.check();
         assert!(guard.lacks_files());

@@ -60,19 +60,62 @@ pub enum Source<'a> {
 }
 
 /// Copies `source` to a new file, fsyncs that and renames it to `path`. The caller must fsync the
-/// directory. Any data at `path` may be valuable, and is kept with the extension `displaced`.
+/// directory.
+///
+/// # Errors
+/// Changes nothing if a file at `path` holds data that `source` lacks. The error then has the kind
+/// `StorageFull`, which a node outlasts.
 pub fn write_back(fs: &dyn Fs, path: &Path, source: Source<'_>) -> io::Result<Arc<dyn File>> {
+    check_replaceable(fs, path, source)?;
     let temporary = path.with_added_extension("restored.tmp");
     let restored = fs.open(&temporary)?;
-    if let Err(error) = copy(source, &*restored) {
-        return fs.remove(&temporary).and(Err(error));
-    }
 
-    if fs.stat(path)?.is_some_and(|other| other.len > 0) {
-        fs.rename(path, &path.with_added_extension("displaced"))?;
+    // A file may have arrived during the copy.
+    let copied = copy(source, &*restored).and_then(|()| check_replaceable(fs, path, source));
+    if let Err(error) = copied {
+        return fs.remove(&temporary).and(Err(error));
     }
     fs.rename(&temporary, path)?;
     Ok(restored)
+}
+
+/// Succeeds if `path` is missing, or is a remnant of `source`: a prefix, possibly with holes.
+fn check_replaceable(fs: &dyn Fs, path: &Path, source: Source<'_>) -> io::Result<()> {
+    let Some(len) = fs.stat(path)?.map(|found| found.len).filter(|len| *len > 0) else {
+        return Ok(());
+    };
+    let other = fs.open_existing(path)?;
+    for offset in (0..len).step_by(COPY_BYTES) {
+        let mut found = vec![0; (len - offset).min(COPY_BYTES as u64) as usize];
+        other.read_exact_at(&mut found, offset)?;
+
+        let mut expected = vec![0; found.len()];
+        source.read_available(&mut expected, offset)?;
+        if found.iter().zip(&expected).any(|(found, expected)| *found != 0 && found != expected) {
+            let message = "the file holds data that this node has not written; move it away, or \
+                           stop the node if the file is meant to be there";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+    }
+    Ok(())
+}
+
+impl Source<'_> {
+    /// Reads at `offset`, and leaves the part of `buffer` beyond the end of the source unchanged.
+    fn read_available(self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Source::Memory(bytes) => {
+                let rest = bytes.get(offset as usize..).unwrap_or_default();
+                let len = rest.len().min(buffer.len());
+                buffer[..len].copy_from_slice(&rest[..len]);
+                Ok(())
+            }
+            Source::Open(file) => {
+                let len = file.len()?.saturating_sub(offset).min(buffer.len() as u64);
+                file.read_exact_at(&mut buffer[..len as usize], offset)
+            }
+        }
+    }
 }
 
 fn copy(source: Source<'_>, target: &dyn File) -> io::Result<()> {
@@ -115,12 +158,8 @@ impl Guarded {
     /// Returns true unless `path` leads to the open file, and that file is intact. An error counts
     /// as intact, because other checks report a failing disk.
     pub(super) fn is_damaged(&self, fs: &dyn Fs, path: &Path) -> bool {
+        let is_moved = self.has_lost_name(fs, path);
         let file = self.file.read();
-        let is_moved = match (fs.stat(path), file.stat()) {
-            (Ok(named), Ok(open)) => named.is_none_or(|named| named.id != open.id),
-            _ => false,
-        };
-
         let mut written = self.written.lock();
         written.check_len(&**file);
         let expected = &written.prefix[..written.prefix.len().min(COMPARED_BYTES)];
@@ -128,6 +167,15 @@ impl Guarded {
         let is_overwritten = file.read_exact_at(&mut found, 0).is_ok() && found != expected;
         written.is_spoiled |= is_overwritten;
         is_moved || written.is_spoiled
+    }
+
+    /// Returns true if `path` leads to no file, or to another one.
+    pub(super) fn has_lost_name(&self, fs: &dyn Fs, path: &Path) -> bool {
+        let file = self.file.read();
+        match (fs.stat(path), file.stat()) {
+            (Ok(named), Ok(open)) => named.is_none_or(|named| named.id != open.id),
+            _ => false,
+        }
     }
 
     /// Writes the file back to `path`. Fails with `InvalidData` if its contents are lost.

@@ -88,22 +88,7 @@ impl Fs for RealFs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
-        let file = open_or_create(path)?;
-        let metadata = file.metadata()?;
-        // On some network file systems, `flock` only excludes other processes. `HELD_LOCKS`
-        // excludes other callers in this process.
-        let Some(entry) = HeldLock::take((metadata.dev(), metadata.ino())) else {
-            return Ok(None);
-        };
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        }
-        // Record the holder for diagnostics. The lock remains valid if this write fails, for
-        // example on a full disk.
-        let _ = write_holder(&file);
-        Ok(Some(FileLock::new((LockedFile(file), entry))))
+        lock_file(open_or_create(path)?)
     }
 
     fn make_private(&self, dir: &Path) {
@@ -143,14 +128,14 @@ impl Fs for RealFs {
     }
 }
 
-struct RealFile {
+pub(super) struct RealFile {
     file: fs::File,
     /// Whether the file is on tmpfs. It is only set once a cached read has proved unsupported.
     is_on_tmpfs: OnceLock<bool>,
 }
 
 impl RealFile {
-    fn new(file: fs::File) -> RealFile {
+    pub(super) fn new(file: fs::File) -> RealFile {
         RealFile { file, is_on_tmpfs: OnceLock::new() }
     }
 }
@@ -253,7 +238,26 @@ fn capacity_in_tests(capacity: u64, available: u64) -> u64 {
     capacity.min(available.saturating_mul(4).max(SMALL_DISK_BYTES))
 }
 
-fn to_stat(metadata: &fs::Metadata) -> Stat {
+/// Implements [`Fs::lock`] for an open file.
+pub(super) fn lock_file(file: fs::File) -> io::Result<Option<FileLock>> {
+    let metadata = file.metadata()?;
+    // On some network file systems, `flock` only excludes other processes. `HELD_LOCKS`
+    // excludes other callers in this process.
+    let Some(entry) = HeldLock::take((metadata.dev(), metadata.ino())) else {
+        return Ok(None);
+    };
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    }
+    // Record the holder for diagnostics. The lock remains valid if this write fails, for
+    // example on a full disk.
+    let _ = write_holder(&file);
+    Ok(Some(FileLock::new((LockedFile(file), entry))))
+}
+
+pub(super) fn to_stat(metadata: &fs::Metadata) -> Stat {
     Stat { id: (metadata.dev(), metadata.ino()), len: metadata.len() }
 }
 

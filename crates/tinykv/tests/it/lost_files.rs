@@ -1,5 +1,5 @@
 //! Damages each kind of file under a running node, in each way. The node must write the file back,
-//! or else stop calling itself healthy.
+//! or else stop calling itself healthy. It must never destroy the files of another node.
 #![cfg(feature = "cli")]
 
 use std::{
@@ -25,19 +25,19 @@ enum Damage {
     Truncate,
 }
 
-const ALL: &[Damage] = &[Delete, Rename, Rotate, Replace, Truncate];
+const LOSSES: &[Damage] = &[Delete, Rename, Rotate, Truncate];
 
 /// The paths of each kind of file, the damage that a node repairs, and the damage that it reports.
 const KINDS: [(&str, &[Damage], &[Damage]); 10] = [
-    ("data/*/FORMAT", ALL, &[]),
-    ("data/*/KEYS", ALL, &[]),
-    ("data/scheduler/LOG-*", ALL, &[]),
-    ("data/scheduler/SNAPSHOT", ALL, &[]),
-    ("data/store-1/raft/KEY", ALL, &[]),
-    ("data/store-1/raft/*.log", &[Delete, Rename, Rotate, Replace], &[Truncate]),
-    ("data/store-1/engine/MANIFEST", ALL, &[]),
-    ("data/store-1/engine/tables/meta/*", ALL, &[]),
-    ("data/store-1/engine/tables/default/*", &[Delete, Rename, Rotate, Replace], &[Truncate]),
+    ("data/*/FORMAT", LOSSES, &[Replace]),
+    ("data/*/KEYS", LOSSES, &[]),
+    ("data/scheduler/LOG-*", LOSSES, &[Replace]),
+    ("data/scheduler/SNAPSHOT", LOSSES, &[]),
+    ("data/store-1/raft/KEY", LOSSES, &[]),
+    ("data/store-1/raft/*.log", &[Delete, Rename, Rotate], &[Replace, Truncate]),
+    ("data/store-1/engine/MANIFEST", LOSSES, &[Replace]),
+    ("data/store-1/engine/tables/meta/*", LOSSES, &[]),
+    ("data/store-1/engine/tables/default/*", &[Delete, Rename, Rotate], &[Replace, Truncate]),
     ("key", &[], &[Delete, Replace, Truncate]),
 ];
 
@@ -47,14 +47,12 @@ const FLAGS: &str = "--config security.encryption.key-file=key";
 fn damaged_files_are_restored_or_reported() {
     // A check runs only every five seconds, so each node gets all the damage that it can repair.
     thread::scope(|scope| {
-        for damage in ALL {
+        for damage in LOSSES {
             let kinds = KINDS.iter().filter(|(_, repaired, _)| repaired.contains(damage));
             let patterns = Vec::from_iter(kinds.map(|(pattern, ..)| *pattern));
             scope.spawn(move || expect_repair(&patterns, *damage));
         }
-        for damage in [Delete, Rename] {
-            scope.spawn(move || expect_repair(&["data/scheduler", "data/store-1"], damage));
-        }
+        scope.spawn(|| expect_repair(&["data/scheduler", "data/store-1"], Delete));
     });
     thread::scope(|scope| {
         for (pattern, _, reported) in KINDS {
@@ -63,7 +61,38 @@ fn damaged_files_are_restored_or_reported() {
             }
         }
         scope.spawn(|| expect_report("data", Delete));
+        scope.spawn(|| expect_report("data/store-1", Rename));
     });
+}
+
+#[test]
+fn node_leaves_a_directory_alone_that_has_taken_the_name_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let [data, theirs, ours] = ["data", "theirs", "ours"].map(|name| dir.join(name));
+    start_with_data(dir).0.stop();
+    fs::rename(&data, &theirs).unwrap();
+
+    let (node, endpoint) = start(dir, FLAGS);
+    assert_eq!(run(dir, &format!("put c third -e {endpoint}")).0, 0);
+    let before = checksums(&theirs);
+    fs::rename(&data, &ours).unwrap();
+    fs::rename(&theirs, &data).unwrap();
+    let status = || run(dir, &format!("status -e {endpoint}"));
+    eventually_blocking("status reports the swap", status, |it| it.1.contains("lacks a file"));
+    node.stop();
+    assert_eq!(checksums(&data), before);
+
+    // The node's own directory is complete too.
+    fs::rename(&data, &theirs).unwrap();
+    fs::rename(&ours, &data).unwrap();
+    let (_node, endpoint) = start(dir, FLAGS);
+    assert_eq!(run(dir, &format!("get c -e {endpoint}")).1.trim(), "third");
+}
+
+/// Lists the files below `dir`, each with its checksum.
+fn checksums(dir: &Path) -> String {
+    output("sh", dir, &["-c", "find . -type f -exec cksum {} + | sort"]).1
 }
 
 fn expect_repair(patterns: &[&str], damage: Damage) {
@@ -125,8 +154,7 @@ fn start_with_data(dir: &Path) -> (Running, String) {
 
 fn expand(dir: &Path, pattern: &str) -> Vec<PathBuf> {
     let (_, paths, _) = output("sh", dir, &["-c", &format!("ls -d {pattern}")]);
-    let is_leftover = |path: &&str| path.ends_with(".displaced") || path.ends_with(".tmp");
-    paths.lines().filter(|path| !is_leftover(path)).map(|path| dir.join(path)).collect()
+    paths.lines().filter(|path| !path.ends_with(".tmp")).map(|path| dir.join(path)).collect()
 }
 
 fn inflict(dir: &Path, damage: Damage, path: &Path) {
