@@ -18,9 +18,8 @@
 //!    as durable. A write that fails for lack of space is the exception: the next sync repeats it.
 //! 5. **Corruption detection.** A crash can tear only the last write group, and recovery discards a
 //!    torn group. Any other corruption is reported with its file and offset. Entry data in sealed
-//!    segments is verified when it is read, and all other data is verified during recovery. No data
-//!    is dropped silently, with one exception: corruption in the last write group is
-//!    indistinguishable from a torn write.
+//!    segments is verified when it is read, and all other data is verified during recovery. A
+//!    [sync mark](disk::sync_mark) tells corruption of the last write group from a torn write.
 //!
 //! A region's *base* is the index and term of the entry just before its first retained entry. An
 //! unknown region has an empty log with base (0, 0) and no state. The first operation that writes

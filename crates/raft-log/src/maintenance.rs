@@ -97,6 +97,9 @@ const STEPS_PER_SEGMENT: usize = 4;
 /// A segment is sparse if its live data is at most this fraction (1/n) of its capacity.
 const SPARSE_DIVISOR: u64 = 16;
 
+/// [`RaftLogWriter::shrink`] keeps an active segment of up to this size.
+const SHRUNK_BYTES: u64 = 1 << 20;
+
 impl RaftLogWriter {
     /// Performs one maintenance step, using about `budget_bytes` of I/O. A step seals a full
     /// segment, preallocates or deletes a spare, frees the oldest segment, or rewrites live data
@@ -131,6 +134,33 @@ impl RaftLogWriter {
             maintenance = self.step(budget_bytes, Self::next_overdue_task)?;
         }
         Ok(maintenance)
+    }
+
+    /// Frees all the disk space that it can: the spares, the segments without live data, and an
+    /// active segment that is mostly garbage. Call this while nothing appends to the log.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`maintain`](RaftLogWriter::maintain).
+    pub fn shrink(&mut self) -> Result<()> {
+        self.sync()?;
+        let busy_since = self.shared.state.lock().busy_since.take();
+        while self.maintain(u64::MAX)?.more {}
+
+        // Segments are freed only once they are sealed.
+        let mut state = self.shared.state.lock();
+        let live_bytes = state.index.segments.live_bytes();
+        let is_garbage =
+            |open: &OpenSegment| u64::from(open.allocated) > (2 * live_bytes).max(SHRUNK_BYTES);
+        let must_rotate = self.unwritten.is_empty() && self.open.as_ref().is_some_and(is_garbage);
+        state.pending.must_rotate |= must_rotate;
+        drop(state);
+        if must_rotate {
+            self.step(0, |_| Some(Task::Rotate))?;
+            while self.maintain(u64::MAX)?.more {}
+        }
+
+        self.shared.state.lock().busy_since = busy_since;
+        Ok(())
     }
 
     fn step(&mut self, budget_bytes: u64, next: fn(&Self) -> Option<Task>) -> Result<Maintenance> {
@@ -237,7 +267,7 @@ impl RaftLogWriter {
             && self.oldest_sealed(state).is_some()
     }
 
-    /// Ends a stale active segment, by writing a group to the next one.
+    /// Ends the active segment, by writing a group to the next one.
     fn rotate(&mut self) -> disk::Result<()> {
         {
             let state = &mut *self.shared.state.lock();

@@ -102,6 +102,8 @@ pub struct Statistics {
     pub cache_bytes: u64,
     /// The number of entries read from disk because they were not cached.
     pub entries_read: u64,
+    /// The size of the torn write group that recovery has discarded, if its frame was intact.
+    pub torn_bytes: u64,
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::{
     scan::{self, Contents},
     segments::{Ordinal, Segment, SegmentFile, Segments, io_error, is_disk_full_error},
     state::State,
-    writer::OpenSegment,
+    writer::{OpenSegment, mark_synced},
 };
 
 /// The minimum segment size. It leaves space for a few small write groups and a footer.
@@ -215,7 +215,8 @@ impl<'a> Recovery<'a> {
     /// Only the last write group is rewritten, because each earlier group was fsynced before the
     /// next one was written.
     fn make_durable(&self, options: &Options) -> disk::Result<()> {
-        let Some(RecoveredSegment { file, contents: Some(contents), .. }) = self.segments.last()
+        let Some(RecoveredSegment { name, file, contents: Some(contents), .. }) =
+            self.segments.last()
         else {
             // The log is new. Fsync the parent directory so that the log directory survives a
             // crash.
@@ -259,7 +260,8 @@ impl<'a> Recovery<'a> {
 
         file.sync()?;
         let synced = self.fs.sync_dir(self.dir);
-        synced.map_err(|error| io_error("fsync of the raft log directory", self.dir, error))
+        synced.map_err(|error| io_error("fsync of the raft log directory", self.dir, error))?;
+        if last.is_some() { mark_synced(file, *name, *end, len) } else { Ok(()) }
     }
 
     /// Deletes obsolete segments that were left behind by a crash.
@@ -277,6 +279,9 @@ impl<'a> Recovery<'a> {
         options: &Options,
     ) -> disk::Result<(State, Option<OpenSegment>)> {
         let oldest = self.segments.first().map_or(1, |first| first.name);
+        let last = self.segments.last().and_then(|segment| segment.contents.as_ref());
+        // Without a valid frame, the bytes may as well be a sync mark or a spare's old contents.
+        let torn_bytes = last.map(|it| it.torn_bytes).filter(|it| *it > format::FRAME_BYTES as u64);
         let mut segments = Segments::default();
         let mut end = AppendPosition { next_number: 1, tail: None, open: None };
 
@@ -316,7 +321,7 @@ impl<'a> Recovery<'a> {
             busy_since: Some(0),
             spare_bytes: 0,
             last_stale: 0,
-            statistics: Statistics::default(),
+            statistics: Statistics { torn_bytes: torn_bytes.unwrap_or(0), ..Statistics::default() },
         };
         Ok((state, end.open))
     }

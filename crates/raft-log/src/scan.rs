@@ -3,10 +3,10 @@
 //!
 //! A write group is written only after the previous group has been fsynced. If an invalid group is
 //! followed by a valid frame, the invalid group must therefore have been durable, and is reported
-//! as corrupt. The same applies if the next segment starts with a later group number. If nothing
-//! follows it, the invalid group is treated as a torn write.
+//! as corrupt. The same applies if a sync mark follows it, or if the next segment starts with a later
+//! group number. If nothing follows it, the invalid group is treated as a torn write.
 
-use disk::{Error, Result};
+use disk::{Error, Result, sync_mark};
 use types::codec::{DecodeError, Reader};
 
 use crate::{
@@ -94,7 +94,7 @@ fn footer_frame(file: &SegmentFile, name: u64, len: u64) -> Result<Option<Frame>
     }
     check_version(file, &frame)?;
     let fits = u64::from(frame.offset) + u64::from(frame.digest_len) <= at;
-    Ok(Some(frame).filter(|_| fits))
+    Ok(fits.then_some(frame))
 }
 
 /// Reads the footer body. A checksum mismatch is not an error, because a crash can tear a footer.
@@ -183,12 +183,10 @@ impl<'a> Scan<'a> {
                 return Err(self.file.corruption_error(contents.end, detail));
             }
             None => {
-                if let Some(later_offset) =
-                    self.find_next_group(contents.end + claimed_len.max(ALIGNMENT))?
+                if let Some((proof, offset)) =
+                    self.find_proof_of_sync(contents.end + claimed_len.max(ALIGNMENT))?
                 {
-                    let detail = format!(
-                        "{reason}, but a later write group exists at offset {later_offset}"
-                    );
+                    let detail = format!("{reason}, but {proof} exists at offset {offset}");
                     return Err(self.file.corruption_error(contents.end, detail));
                 }
                 contents.torn_bytes = self.torn_bytes(contents.end, claimed_len)?;
@@ -256,22 +254,28 @@ impl<'a> Scan<'a> {
         Ok(frame)
     }
 
-    /// Returns the offset of the first valid write group frame at or after `from`.
-    fn find_next_group(&mut self, from: u64) -> Result<Option<u64>> {
+    /// Describes the first valid write group frame or sync mark at or after `from`, with its offset.
+    fn find_proof_of_sync(&mut self, from: u64) -> Result<Option<(&'static str, u64)>> {
+        let name = self.name;
         let mut at = from;
-        while at + FRAME_BYTES as u64 <= self.len {
+        while at + ALIGNMENT <= self.len {
             let (words, _) = self.window_from(at)?.as_chunks::<{ ALIGNMENT as usize }>();
-            let has_magic = |word: &[u8; 8]| word.starts_with(FrameKind::Group.magic());
-            match words.iter().position(has_magic) {
-                None => at += words.len() as u64 * ALIGNMENT,
-                Some(position) => {
-                    at += position as u64 * ALIGNMENT;
-                    if self.frame(at)?.is_some() {
-                        return Ok(Some(at));
-                    }
-                    at += ALIGNMENT;
-                }
+            let has_magic = |word: &[u8; 8]| {
+                word.starts_with(FrameKind::Group.magic()) || word.starts_with(&sync_mark::MAGIC)
+            };
+            let Some(position) = words.iter().position(has_magic) else {
+                at += words.len() as u64 * ALIGNMENT;
+                continue;
+            };
+
+            at += position as u64 * ALIGNMENT;
+            if sync_mark::is_at(&words[position], name, at) {
+                return Ok(Some(("its sync mark", at)));
             }
+            if self.frame(at)?.is_some() {
+                return Ok(Some(("a later write group", at)));
+            }
+            at += ALIGNMENT;
         }
         Ok(None)
     }
@@ -292,9 +296,9 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns all buffered bytes from `offset` onwards, reading from the file first if less than
-    /// one frame is buffered. The file must have at least [`FRAME_BYTES`] bytes at `offset`.
+    /// one word is buffered. The file must have at least [`ALIGNMENT`] bytes at `offset`.
     fn window_from(&mut self, offset: u64) -> Result<&[u8]> {
-        self.bytes(offset, FRAME_BYTES as u64)?;
+        self.bytes(offset, ALIGNMENT)?;
         Ok(&self.window[(offset - self.window_start) as usize..])
     }
 

@@ -2,6 +2,8 @@
 
 use std::{collections::VecDeque, fmt, sync::Arc};
 
+use disk::sync_mark;
+
 use crate::{
     Result, Ticket,
     format::{self, FRAME_BYTES, Frame, FrameKind, VERSION},
@@ -164,10 +166,10 @@ impl RaftLogWriter {
         let (head, body) = buffer.split_at_mut(FRAME_BYTES);
         head.copy_from_slice(&frame.encode(body));
 
-        // If the group ends past the allocated space, preallocate some more beyond it.
+        // If the group leaves no allocated space for its sync mark, preallocate some more beyond it.
         let end = group.offset + buffer.len() as u32;
         let allocated_before = open.allocated;
-        let must_grow = end > open.allocated;
+        let must_grow = end >= open.allocated;
         if must_grow {
             open.allocated = end;
             let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
@@ -186,7 +188,8 @@ impl RaftLogWriter {
 
         // Fill the last page with zeros. The page is not cached, so the kernel would have to read it
         // from disk before a partial write.
-        let page_end = end.next_multiple_of(PAGE_BYTES).min(open.allocated);
+        let page_end =
+            (end + sync_mark::BYTES as u32).next_multiple_of(PAGE_BYTES).min(open.allocated);
         buffer.resize((page_end - group.offset) as usize, 0);
         match open.file.write(buffer, u64::from(group.offset)) {
             // The retry overwrites a partial group. After a crash, it counts as a torn write.
@@ -197,6 +200,7 @@ impl RaftLogWriter {
             written => written?,
         }
         open.file.sync()?;
+        mark_synced(&open.file, open.name, end.into(), open.allocated.into())?;
         if must_grow {
             open.file.evict_from(u64::from(page_end));
             self.shared.record_len(open.ordinal, &open.file)?;
@@ -289,6 +293,22 @@ impl RaftLogWriter {
             written => written?,
         }
         file.sync()
+    }
+}
+
+/// Records that segment `name` is durable up to `end`, unless that needs more disk space.
+pub(crate) fn mark_synced(
+    file: &SegmentFile,
+    name: u64,
+    end: u64,
+    allocated: u64,
+) -> disk::Result<()> {
+    if end + sync_mark::BYTES as u64 > allocated {
+        return Ok(());
+    }
+    match file.write(&sync_mark::encode(name, end), end) {
+        Err(error) if is_disk_full_error(&error) => Ok(()),
+        written => written,
     }
 }
 

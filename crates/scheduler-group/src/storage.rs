@@ -10,9 +10,9 @@
 //! a new snapshot that refers to the new log file. The snapshot on disk therefore always has a
 //! matching log.
 //!
-//! Recovery truncates a torn tail. If an intact batch follows the corrupt data, that data was
-//! fsynced and may have been acknowledged, so recovery fails instead of truncating. Corruption of
-//! the last batch cannot be distinguished from a torn write.
+//! Recovery truncates a torn tail. If an intact batch or a sync mark follows the corrupt data, that
+//! data was fsynced and may have been acknowledged, so recovery fails instead of truncating. It also
+//! fails if it finds a used log that is newer than the snapshot.
 //!
 //! A member that has always been standalone uses the file format of the first release.
 //! [`Storage::put_group_snapshot`] irreversibly converts the member's files to the group format.
@@ -36,7 +36,7 @@ use std::{
     sync::Arc,
 };
 
-use disk::{Error, Result};
+use disk::{Error, Result, sync_mark};
 use encryption::{Context, FileKind, Keyring};
 use raft::{Entry, HardState, SnapshotMeta};
 use runtime::{File, Fs, fs::write_zeros};
@@ -50,6 +50,7 @@ use reserve::{RESERVE_FILE, Reserve};
 
 const SNAPSHOT_FILE: &str = "SNAPSHOT";
 const LOG_PREFIX: &str = "LOG-";
+const LOG_TEMPORARY: &str = "LOG-new.tmp";
 const SNAPSHOT_TEMPORARY: &str = "SNAPSHOT.tmp";
 
 /// The reserve grows in steps of an eighth of the log limit, but at least this size.
@@ -318,10 +319,17 @@ impl Storage {
         }
 
         let sequence = snapshot.sequence;
+        reject_used_logs(&*fs, dir, sequence + 1, "SNAPSHOT is older than this log")?;
         let bytes = reserved_log.map_or_else(|| read(&*fs, &log_path), Ok)?;
         let replayed = format::replay(&bytes, &log_path, &keyring, &mut snapshot)?;
         let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
-        let truncated_bytes = bytes.len() as u64 - replayed.len;
+        let tail = &bytes[replayed.len as usize..];
+        let tail = tail.strip_prefix(&sync_mark::encode(sequence, replayed.len)).unwrap_or(tail);
+        let truncated_bytes = tail.len() as u64;
+        if tail.iter().any(|byte| *byte != 0) {
+            let path = log_path.display();
+            warn!(%path, offset = replayed.len, "discarding a torn write at the end of the log");
+        }
         let reserved = reserve.as_ref().and_then(Reserve::log_range);
         let has_unused_reserve = reserve.is_some() && reserved.is_none();
         let must_relocate = match make_durable(&*log, reserved, &bytes, &replayed) {
@@ -356,6 +364,7 @@ impl Storage {
         if must_relocate {
             storage.relocate(&[])?;
         }
+        storage.mark_synced()?;
 
         let raft_state = Write { hard_state, entries };
         if has_stale_key {
@@ -419,18 +428,31 @@ impl Storage {
         }
         self.poison_on_error(result)?;
         self.len += bytes.len() as u64;
-        Ok(())
+        let marked = self.mark_synced();
+        self.poison_on_error(marked)
+    }
+
+    /// Records that the whole log is durable, unless that needs more disk space.
+    fn mark_synced(&self) -> Result<()> {
+        match self.write_unsynced(&sync_mark::encode(self.sequence, self.len)) {
+            Err(Error::DiskFull { .. }) => Ok(()),
+            written => written,
+        }
     }
 
     fn write_at_end(&self, bytes: &[u8]) -> Result<()> {
+        self.write_unsynced(bytes)?;
+        self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
+    }
+
+    fn write_unsynced(&self, bytes: &[u8]) -> Result<()> {
         let range = self.reserved_range().unwrap_or(0..u64::MAX);
         let offset = range.start + self.len;
         if offset + bytes.len() as u64 > range.end {
             return Err(Error::DiskFull { path: self.log_path.clone() });
         }
         let written = self.log.write_all_at(bytes, offset);
-        written.map_err(|error| Error::io("write", &self.log_path, error))?;
-        self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
+        written.map_err(|error| Error::io("write", &self.log_path, error))
     }
 
     /// Returns whether the log is large enough to be compacted into a snapshot.
@@ -609,8 +631,12 @@ impl Storage {
         keyring: Keyring,
         checkpoint: &Checkpoint<'_>,
     ) -> Result<Storage> {
+        reject_used_logs(&*fs, dir, 0, "SNAPSHOT is missing")?;
         let stale = dir.join(RESERVE_FILE);
         if exists(&*fs, &stale)? {
+            if Reserve::open(&*fs, dir)?.log_range().is_some() {
+                return Err(lone_log_error(stale, "SNAPSHOT is missing"));
+            }
             fs.remove(&stale).map_err(|error| io_error("removal", &stale, error))?;
         }
 
@@ -653,7 +679,7 @@ impl Storage {
 /// Durably writes a log and `SNAPSHOT`, and returns the log. `DiskFull` leaves only temporary files.
 fn write_files(fs: &dyn Fs, dir: &Path, contents: &Contents) -> Result<Arc<dyn File>> {
     let log_path = dir.join(log_name(contents.sequence));
-    let new_log = dir.join(format!("{LOG_PREFIX}new.tmp"));
+    let new_log = dir.join(LOG_TEMPORARY);
     let new_snapshot = dir.join(SNAPSHOT_TEMPORARY);
     let created = create_file(fs, &new_snapshot, &contents.snapshot)
         .and_then(|_| create_file(fs, &new_log, &contents.log));
@@ -713,16 +739,40 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
     })
 }
 
-/// Removes log files that the snapshot does not refer to, and partially written snapshots.
+/// Fails if a log numbered `first` or higher has been appended to. A crash can leave such a log
+/// behind only in its initial state, so this one holds records that no other file has.
+fn reject_used_logs(fs: &dyn Fs, dir: &Path, first: u64, cause: &str) -> Result<()> {
+    for path in fs.list(dir).map_err(|error| io_error("read", dir, error))? {
+        let Some(sequence) = log_sequence(&path).filter(|it| *it >= first) else { continue };
+        if sequence > first.max(1) || !format::is_initial_log(&read(fs, &path)?) {
+            return Err(lone_log_error(path, cause));
+        }
+    }
+    Ok(())
+}
+
+fn lone_log_error(path: PathBuf, cause: &str) -> Error {
+    let detail = format!(
+        "{cause}; put the matching SNAPSHOT back, or move the directory away and restore a complete \
+         copy into an empty one"
+    );
+    Error::Corrupt { path, detail }
+}
+
+/// Removes the other logs and the temporary files. The caller must know that the snapshot covers
+/// those logs.
 fn remove_leftovers(fs: &dyn Fs, dir: &Path, log_path: &Path) -> Result<()> {
     for path in fs.list(dir).map_err(|error| io_error("read", dir, error))? {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_old_log = name.starts_with(LOG_PREFIX) && path != log_path;
-        if is_old_log || name == SNAPSHOT_TEMPORARY {
+        let is_old_log = log_sequence(&path).is_some() && path != log_path;
+        if is_old_log || path.ends_with(LOG_TEMPORARY) || path.ends_with(SNAPSHOT_TEMPORARY) {
             fs.remove(&path).map_err(|error| io_error("removal", &path, error))?;
         }
     }
     Ok(())
+}
+
+fn log_sequence(path: &Path) -> Option<u64> {
+    path.file_name()?.to_str()?.strip_prefix(LOG_PREFIX)?.parse().ok()
 }
 
 fn snapshot_context() -> Context {

@@ -46,7 +46,8 @@ fn pending_batches_share_one_write_and_fsync() {
     let operations = fs.operations();
     let syncs = fs.syncs();
     assert_eq!(writer.sync().unwrap(), Ticket(100));
-    assert_eq!((fs.operations() - operations, fs.syncs() - syncs), (2, 1));
+    // The third operation writes the sync mark.
+    assert_eq!((fs.operations() - operations, fs.syncs() - syncs), (3, 1));
 }
 
 #[test]

@@ -6,8 +6,8 @@
 //!
 //! Each state must recover to a prefix of the appended batches, and that prefix must include all
 //! durable batches. If durable data is corrupt, either recovery or the read of the affected entry
-//! must fail with the file and offset. One exception is allowed and counted: corruption in the last
-//! write group looks like a torn write, so that group is lost.
+//! must fail with the file and offset. One exception is allowed and counted: if a power cut has
+//! taken the sync mark, corruption in the last write group looks like a torn write.
 //!
 //! Half of the logs are encrypted. `RAFT_LOG_STATES` sets the number of states. CI uses 200,000.
 
@@ -62,7 +62,7 @@ fn short_len(rng: &mut Rng) -> usize {
 
 /// Returns an independent copy of a fully synced file system.
 fn copy(fs: &SimFs) -> SimFs {
-    // All data is synced, so a simulated crash loses nothing.
+    // All data is synced, so a simulated crash loses at most the sync mark.
     fs.crash(&mut Rng::new(0))
 }
 
@@ -274,7 +274,7 @@ fn corruption_is_detected_or_harmless() {
         run.append(rng, short_len);
         run.writer.sync().unwrap();
         drop((run.log, run.writer));
-        check_bit_flips(&copy(&run.fs), &run.history, &mut counts);
+        check_bit_flips(&run.fs.crash(rng), &run.history, &mut counts);
     }
 
     println!("bit flips in {seed} logs: {counts:?}");
@@ -290,15 +290,18 @@ fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
     let (last_path, last_groups) = active_segment(&files);
     let last_group = last_groups.last().unwrap().clone();
+    let name = last_path.file_stem().unwrap().to_str().unwrap().parse().unwrap();
+    let tail = &files[last_path][last_group.end..];
+    let has_mark = disk::sync_mark::is_at(tail, name, last_group.end as u64);
     for (path, bytes) in files.iter().filter(|(path, _)| path.extension() == Some("log".as_ref())) {
         let all_bits = if path == last_path { 0..last_group.end } else { 0..0 };
         let should_flip = |bit: &usize| all_bits.contains(&(bit / 8)) || bit / 8 % 8 == bit % 8;
         for bit in (0..bytes.len() * 8).filter(should_flip) {
             let corrupted = copy(fs);
             corrupted.flip_bit(path, bit).unwrap();
-            let in_last_group = path == last_path && last_group.contains(&(bit / 8));
+            let may_look_torn = path == last_path && last_group.contains(&(bit / 8)) && !has_mark;
             counts.states += 1;
-            check_corrupted_state(&corrupted, path, in_last_group, history, counts, bit);
+            check_corrupted_state(&corrupted, path, may_look_torn, history, counts, bit);
         }
     }
 }
@@ -306,7 +309,7 @@ fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
 fn check_corrupted_state(
     corrupted: &SimFs,
     path: &Path,
-    in_last_group: bool,
+    may_look_torn: bool,
     history: &[Model],
     counts: &mut Counts,
     bit: usize,
@@ -336,7 +339,7 @@ fn check_corrupted_state(
 
     match Model::from_log(&log) {
         Ok(found) if found == *with_last => counts.intact += 1,
-        Ok(found) if found == *without_last && in_last_group => counts.last_group_lost += 1,
+        Ok(found) if found == *without_last && may_look_torn => counts.last_group_lost += 1,
         Ok(found) => panic!("flipped bit {bit} of {} was not detected: {found:?}", path.display()),
         Err(error) => {
             assert_corruption(&error);

@@ -137,10 +137,37 @@ fn recovery_zeroes_torn_write() {
     fs.flip_bit(path, 8 * (len - 1)).unwrap();
     open(&fs, &small()).unwrap();
     let bytes = fs.read(path).unwrap().unwrap();
-    assert!(bytes[end..].iter().all(|byte| *byte == 0));
+    assert!(bytes[end + disk::sync_mark::BYTES..].iter().all(|byte| *byte == 0));
     // The discarded write group must not reappear, even if the corrupt bit flips back.
     fs.flip_bit(path, 8 * (len - 1)).unwrap();
     assert_eq!(open(&fs, &small()).unwrap().0.bounds(1).unwrap().last_index, 1);
+}
+
+#[test]
+fn corrupt_last_write_group_is_not_a_torn_write() {
+    let options = Options { grow_bytes: 256, ..small() };
+    for restarts in 0..2 {
+        let fs = SimFs::new();
+        let (log, mut writer) = open(&fs, &options).unwrap();
+        append(&log, 1).unwrap();
+        writer.sync().unwrap();
+        let start = log.statistics().written_bytes as usize;
+        append(&log, 2).unwrap();
+        writer.sync().unwrap();
+        let end = log.statistics().written_bytes as usize;
+        for _ in 0..restarts {
+            open(&fs, &options).unwrap();
+        }
+
+        let path = &segments(&fs)[0];
+        for bit in 8 * start..8 * end {
+            fs.flip_bit(path, bit).unwrap();
+            let error = open(&fs, &options).unwrap_err().to_string();
+            assert!(error.contains(&format!("its sync mark exists at offset {end}")), "{error}");
+            fs.flip_bit(path, bit).unwrap();
+        }
+        assert_eq!(open(&fs, &options).unwrap().0.bounds(1).unwrap().last_index, 2);
+    }
 }
 
 #[test]

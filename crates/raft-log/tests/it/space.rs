@@ -204,3 +204,25 @@ fn old_entries_are_found_after_a_rewrite() {
     assert_eq!([1, 2, 3, 4].map(|at| log.is_old_entry(2, at, 1)), [false, true, false, false]);
     assert_eq!((log.last_old_index(2, 1), log.last_old_index(9, 1)), (Some(2), None));
 }
+
+#[test]
+fn shrinking_frees_the_spares_and_the_active_segment() {
+    let fs = SimFs::new();
+    let options = Options { segment_bytes: 4 << 20, ..Options::default() };
+    let (log, mut writer) = open(&fs, &options).unwrap();
+    let data = "x".repeat(1 << 20);
+    for index in 1..=8 {
+        let mut batch = LogBatch::new();
+        batch.append(1, entries(1, index, &[&data])).compact_to(1, index);
+        log.append(batch).unwrap();
+        writer.sync().unwrap();
+        crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
+    }
+
+    // A full disk must not prevent it.
+    fs.set_capacity(Some(fs.used_bytes()));
+    writer.shrink().unwrap();
+    assert!(fs.used_bytes() < 1 << 20, "{} bytes are left", fs.used_bytes());
+    let (log, _writer) = open(&fs.crash(&mut Rng::new(0)), &options).unwrap();
+    assert_eq!(log.bounds(1).unwrap().base_index, 8);
+}

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use disk::{Error, Result};
+use disk::{Error, Result, sync_mark};
 use encryption::{Context, ENCRYPTED, FileKind, KeyId, Keyring};
 use raft::{Entry, EntryKind, HardState, NUMBER_MAX, SnapshotMeta};
 use scheduler::{LogPosition, Record};
@@ -283,11 +283,16 @@ pub(super) fn replay(
             FileFormat::Group => replayed.writes,
         };
 
-        // A corrupt frame is a torn write only if no intact frame follows it.
+        // A corrupt frame is a torn write only if no intact frame or sync mark follows it.
         let (version, payload, read) = match codec::get_record(rest) {
             Ok(frame) => frame,
             Err(error) => {
-                let Some(distance) = find_later_intact_frame(rest, file_format, before) else {
+                let is_mark = |distance: &usize| {
+                    let at = (offset + distance) as u64;
+                    sync_mark::is_at(&rest[*distance..], snapshot.sequence, at)
+                };
+                let later_frame = find_later_intact_frame(rest, file_format, before);
+                let Some(distance) = later_frame.or_else(|| (1..rest.len()).find(is_mark)) else {
                     break;
                 };
                 let next = offset + distance;
@@ -313,6 +318,19 @@ pub(super) fn replay(
         return Err(corrupt(path, header.len(), "the log has lost the member's term and vote"));
     }
     Ok(replayed)
+}
+
+/// Returns true if a log holds no more than it is created with: its header, and the first write of a
+/// group member.
+pub(super) fn is_initial_log(bytes: &[u8]) -> bool {
+    let Ok((version, _, header_len)) = codec::get_record(bytes) else { return bytes.is_empty() };
+    let mut rest = &bytes[header_len..];
+    if version == FileFormat::Group as u8
+        && let Ok((_, _, len)) = codec::get_record(rest)
+    {
+        rest = &rest[len..];
+    }
+    rest.len() <= sync_mark::BYTES
 }
 
 impl Replayed {

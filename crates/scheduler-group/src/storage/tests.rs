@@ -57,8 +57,13 @@ fn three_batches() -> (SimFs, Arc<dyn Fs>, Vec<u64>) {
         append(&mut storage, batch).unwrap();
         ends.push(storage.len);
     }
+    // The kernel has written the sync mark back.
+    storage.log.sync().unwrap();
     (sim, fs, ends)
 }
+
+/// The size of the sync mark at the end of a log.
+const MARK_BYTES: u64 = sync_mark::BYTES as u64;
 
 fn message<T: std::fmt::Debug>(result: Result<T>) -> String {
     result.unwrap_err().to_string()
@@ -81,7 +86,8 @@ fn files_match_golden_encoding() {
     let batch = "00000028 02106f95 01  03 0000000000000001 00000002 \
                  00000009 07 0000000000000002 00000009 07 0000000000000003";
     assert_eq!(hex("SNAPSHOT"), snapshot.replace(' ', ""));
-    assert_eq!(hex("LOG-1"), [header, batch].concat().replace(' ', ""));
+    let mark = "ff544c53 9cd77926";
+    assert_eq!(hex("LOG-1"), [header, batch, mark].concat().replace(' ', ""));
 }
 
 #[test]
@@ -138,7 +144,7 @@ fn truncation_is_durable_before_next_append() {
     assert_eq!(recovered.truncated_bytes, 3000);
     for seed in 0..100 {
         let after: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-        assert_eq!(open(&after).unwrap().truncated_bytes, 0);
+        assert!(open(&after).unwrap().truncated_bytes <= MARK_BYTES);
     }
 }
 
@@ -152,7 +158,7 @@ fn replayed_data_survives_next_crash() {
         if is_killed {
             let mut batch = Batch::new(LogPosition(5));
             batch.push(&Record::IdWindow { end: 6 });
-            let len = sim.read(&log_path()).unwrap().unwrap().len() as u64;
+            let len = sim_len(&fs) - MARK_BYTES;
             sim.open(&log_path()).unwrap().write_all_at(&format::encode_batch(batch), len).unwrap();
         } else {
             let mut storage = open(&fs).unwrap().storage;
@@ -170,9 +176,9 @@ fn replayed_data_survives_next_crash() {
 }
 
 #[test]
-fn corruption_before_last_batch_reports_file_and_offset() {
+fn corruption_of_any_batch_reports_file_and_offset() {
     let (sim, _, ends) = three_batches();
-    for bit in 0..ends[2] as usize * 8 {
+    for bit in 0..ends[3] as usize * 8 {
         let sim = sim.crash(&mut Rng::new(0));
         sim.flip_bit(&log_path(), bit).unwrap();
         let fs: Arc<dyn Fs> = Arc::new(sim);
@@ -180,7 +186,7 @@ fn corruption_before_last_batch_reports_file_and_offset() {
         let offset = ends.iter().rfind(|&&end| end as usize * 8 <= bit).copied().unwrap_or(0);
         let expected = format!("/s/LOG-1 is corrupt: at offset {offset}: ");
         assert!(error.starts_with(&expected), "bit {bit}: {error}");
-        assert_eq!(sim_len(&fs), ends[3], "a corrupt log should not be truncated");
+        assert_eq!(sim_len(&fs), ends[3] + MARK_BYTES, "a corrupt log should not be truncated");
     }
 }
 
@@ -222,6 +228,34 @@ fn log_of_another_snapshot_is_rejected() {
         error.contains("/s/LOG-2") && error.contains("the log header does not match SNAPSHOT"),
         "{error}"
     );
+}
+
+#[test]
+fn log_is_kept_if_its_snapshot_is_outdated_or_missing() {
+    let (_, fs, _) = three_batches();
+    let snapshot = dir().join("SNAPSHOT");
+    let old = [&snapshot, &log_path()].map(|path| (path.clone(), fs.read(path).unwrap().unwrap()));
+    let mut storage = open(&fs).unwrap().storage;
+    storage.put_snapshot(&[CREATED], LogPosition(5)).unwrap();
+    append(&mut storage, [6]).unwrap();
+
+    for (path, bytes) in &old {
+        fs.replace(path, bytes).unwrap();
+    }
+    assert!(message(open(&fs)).starts_with("/s/LOG-2 is corrupt: SNAPSHOT is older"));
+    fs.remove(&snapshot).unwrap();
+    let created = Storage::create(Arc::clone(&fs), dir(), &[CREATED], LogPosition(1), 10_000);
+    assert!(message(created).starts_with("/s/LOG-1 is corrupt: SNAPSHOT is missing"));
+    assert_eq!(fs.list(dir()).unwrap(), [log_path(), dir().join("LOG-2")]);
+}
+
+#[test]
+fn copy_of_a_log_is_not_a_leftover() {
+    let (_, fs, _) = three_batches();
+    let copy = dir().join("LOG-1.saved");
+    fs.replace(&copy, b"records").unwrap();
+    open(&fs).unwrap();
+    assert!(fs.exists(&copy).unwrap());
 }
 
 #[test]
@@ -322,7 +356,7 @@ fn io_error_poisons_storage_and_full_disk_leaves_a_torn_write() {
         LogPosition(5),
         "a partial batch should be discarded as a torn write"
     );
-    assert_eq!(sim_len(&fs), ends[3]);
+    assert_eq!(sim_len(&fs), ends[3] + MARK_BYTES);
 }
 
 #[test]
@@ -346,9 +380,9 @@ fn record_containing_encoded_batch_does_not_break_recovery() {
         storage.append(batch).unwrap();
 
         let torn = fs.open(&log_path()).unwrap();
-        torn.set_len(torn.len().unwrap() - 1).unwrap();
+        torn.set_len(storage.len - 1).unwrap();
         assert_eq!(open(&fs).unwrap().position, LogPosition(5));
-        assert_eq!(sim_len(&fs), ends[3]);
+        assert_eq!(sim_len(&fs), ends[3] + MARK_BYTES);
     }
 }
 
@@ -425,7 +459,10 @@ mod group {
         };
         assert!(matches_golden(&hex("SNAPSHOT"), snapshot), "{}", hex("SNAPSHOT"));
         assert!(
-            matches_golden(&hex("LOG-2"), &[header, raft_state, written].concat()),
+            matches_golden(
+                &hex("LOG-2"),
+                &[header, raft_state, written, "ff544c53 SSSSSSSS"].concat()
+            ),
             "{}",
             hex("LOG-2")
         );

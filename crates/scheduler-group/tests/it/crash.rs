@@ -27,7 +27,7 @@ fn acknowledged_writes_survive_random_power_failures() {
         let log_bytes = [300, 1500, 1 << 20][rng.range(0..3) as usize];
         let mut member = Member::create(log_bytes);
         for _ in 0..CRASHES_PER_ROUND {
-            member.disk.cut_power_after(rng.range(0..40));
+            member.disk.cut_power_after(rng.range(0..60));
             while member.run_batch(&mut rng, &mut coverage) {}
             member = member.power_cut(&mut rng, &mut coverage);
         }
@@ -49,7 +49,7 @@ fn acknowledged_writes_survive_random_power_failures() {
 fn acknowledged_writes_survive_power_failure_at_every_operation() {
     let mut coverage = Coverage::default();
     for seed in 0..5 {
-        for operations in 0..120 {
+        for operations in 0..180 {
             let mut rng = Rng::new(seed);
             let mut member = Member::create(700);
             member.disk.cut_power_after(operations);
