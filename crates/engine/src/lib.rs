@@ -302,6 +302,23 @@ pub trait Engine: fmt::Debug + Send + Sync {
         self.inner().map_or(Vec::new(), |inner| inner.check_files())
     }
 
+    /// Deletes the files that [`Options::keeps_orphans`] has kept. The caller must have evidence that
+    /// the engine's manifest is not an old copy.
+    fn delete_orphans(&self) -> Result<()> {
+        self.inner().map_or(Ok(()), |inner| inner.delete_orphans())
+    }
+
+    /// Returns the contents that a restart would find, or `None` if the engine cannot tell.
+    fn durable_snapshot(&self) -> Result<Option<Arc<dyn Snapshot>>> {
+        self.inner().map_or(Ok(None), |inner| inner.durable_snapshot())
+    }
+
+    /// Runs the compactions that an idle engine would run, and starts no step after `time_limit`.
+    /// Only the default engine does anything.
+    fn finish_compactions(&self, time_limit: Duration) -> Result<()> {
+        self.inner().map_or(Ok(()), |inner| inner.finish_compactions(time_limit))
+    }
+
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
     fn flush(&self) -> Result<()>;
 

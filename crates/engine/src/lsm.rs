@@ -44,6 +44,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     thread::JoinHandle,
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -313,7 +314,7 @@ impl Drop for Lsm {
             // The panic hook has already reported any panic.
             drop(thread.join());
         }
-        self.core.delete_replaced_files();
+        while self.core.delete_replaced_files() {}
     }
 }
 
@@ -396,6 +397,18 @@ impl Engine for Lsm {
             self.core.compactor.notify();
         }
         outcomes
+    }
+
+    fn delete_orphans(&self) -> Result<()> {
+        self.core.delete_orphans()
+    }
+
+    fn durable_snapshot(&self) -> Result<Option<Arc<dyn Snapshot>>> {
+        self.snapshot().map(Some)
+    }
+
+    fn finish_compactions(&self, time_limit: Duration) -> Result<()> {
+        self.core.checked(|| self.core.finish_compactions(time_limit))
     }
 
     fn survives_full_disk(&self) -> bool {

@@ -304,6 +304,12 @@ impl Engine for MemoryEngine {
         Err(missing_stage(name.into()))
     }
 
+    fn durable_snapshot(&self) -> Result<Option<Arc<dyn Snapshot>>> {
+        let writer = self.shared.writer();
+        let Some(Journal { synced, corruption, .. }) = &writer.journal else { return Ok(None) };
+        MemoryEngine::restarted(synced.clone(), corruption.clone()).snapshot().map(Some)
+    }
+
     fn progress(&self) -> Progress {
         let durable = self.shared.durable.load(Ordering::Acquire);
         // Without a journal, a batch counts as durable just before it is published.

@@ -88,6 +88,9 @@ pub struct Options {
     /// The keys that encrypt the files. Only the default engine supports encryption. With a key, it
     /// switches to [`Format::Compressed`], and rewrites the files that do not have the newest key.
     pub keyring: Keyring,
+    /// Whether the files that the manifest does not list stay until [`Engine::delete_orphans`].
+    /// Only the default engine uses this option.
+    pub keeps_orphans: bool,
     /// A sender that the engine drops once it has unlocked its directory. That happens when the last
     /// handle, snapshot or iterator is dropped, on whichever thread holds it.
     pub close_signal: Option<std::sync::mpsc::Sender<()>>,
@@ -112,6 +115,7 @@ impl Default for Options {
             format: Format::NEWEST,
             sst_bytes_per_second: 64 << 20,
             keyring: Keyring::default(),
+            keeps_orphans: false,
             close_signal: None,
         }
     }

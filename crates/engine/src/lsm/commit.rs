@@ -125,7 +125,6 @@ impl Core {
 
         let stages = open_stages(dir, &files, &mut tables)?;
         files.reconcile()?;
-        file.delete_unused_checkpoints()?;
 
         let table_dirs = manifest.0.map(|cf| cf.table_dir);
         let compactor = Compactor::new(env, options, files.caches.pacer.clone());
@@ -150,6 +149,9 @@ impl Core {
             _close_signal: options.close_signal.clone(),
         };
         core.publish(version);
+        if !options.keeps_orphans {
+            core.delete_orphans()?;
+        }
         if is_encrypted {
             core.finalize_upgrade(Format::Compressed)?;
             core.encrypt_manifest()?;
@@ -159,6 +161,13 @@ impl Core {
             core.space.restore_ballast();
         }
         Ok(core)
+    }
+
+    /// Implements [`Engine::delete_orphans`](crate::Engine::delete_orphans).
+    pub(super) fn delete_orphans(&self) -> Result<()> {
+        self.poison.check()?;
+        self.files.delete_orphans()?;
+        self.committer().manifest.delete_unused_checkpoints()
     }
 
     fn committer(&self) -> MutexGuard<'_, Committer> {

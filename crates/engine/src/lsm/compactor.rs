@@ -284,6 +284,25 @@ impl Core {
         }
     }
 
+    /// Implements [`Engine::finish_compactions`](crate::Engine::finish_compactions).
+    pub(super) fn finish_compactions(&self, time_limit: Duration) -> Result<()> {
+        let deadline = self.compactor.now().saturating_add(time_limit);
+        loop {
+            // Waiting for a lane also lets its thread commit the step that it has started.
+            let mut step = Step::NothingDue;
+            for cf in ColumnFamily::ALL {
+                let mut lane =
+                    self.compactor.lanes[cf as usize].lock().expect("planner lock poisoned");
+                step = step.max(self.run_planned_step(cf, &mut lane, Load::Quiet)?);
+            }
+
+            self.delete_replaced_files();
+            if step != Step::Done || self.compactor.now() >= deadline {
+                return Ok(());
+            }
+        }
+    }
+
     /// Runs one step in each column family that no other thread is compacting.
     pub(super) fn compact_each_cf(&self, load: Load) -> Result<Step> {
         self.for_each_free_lane(|cf, lane| self.run_planned_step(cf, lane, load))

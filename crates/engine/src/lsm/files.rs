@@ -1,10 +1,10 @@
 //! Owns an engine's SST files: names them, and deletes them once nothing reads them.
 
 mod check;
+mod orphans;
 
 use std::{
     collections::BTreeSet,
-    io,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -13,13 +13,12 @@ use std::{
 };
 
 use runtime::Fs;
-use types::{sometimes, sync::Mutex};
+use types::sync::Mutex;
 
 use super::{
     caches::Caches,
-    legacy::SUMMARIES_DIR,
     manifest::Manifest,
-    table::{Table, TableRecord, read_error},
+    table::{Table, TableRecord},
 };
 use crate::{ColumnFamily, Error, Format, Options, PerCf, Result};
 
@@ -41,6 +40,7 @@ pub(super) struct Files {
     table_dirs: PerCf<PathBuf>,
     numbers: Mutex<Numbers>,
     tables: Mutex<Vec<Arc<Table>>>,
+    orphans: Mutex<Vec<PathBuf>>,
     deleting: Mutex<()>,
     /// The position in `tables` at which the next check starts, or `None` if it must cover them all.
     check_from: Mutex<Option<usize>>,
@@ -71,6 +71,7 @@ impl Files {
             table_dirs: manifest.0.each_ref().map(|cf| dir.join(&cf.table_dir)),
             numbers: Mutex::new(Numbers { next: 1, uncommitted: BTreeSet::new() }),
             tables: Mutex::default(),
+            orphans: Mutex::default(),
             deleting: Mutex::default(),
             check_from: Mutex::new(Some(0)),
             disk_bytes: AtomicU64::new(0),
@@ -164,50 +165,6 @@ impl Files {
         Ok(table)
     }
 
-    /// Reports the SSTs that have no file, and then deletes the files that belong to no SST. A crash
-    /// leaves such files behind.
-    pub(super) fn reconcile(&self) -> Result<()> {
-        let mut orphans = BTreeSet::new();
-        for dir in self.table_dirs.iter().chain([&self.dir.join(SUMMARIES_DIR)]) {
-            let listed = self.fs().create_dir_all(dir).and_then(|()| self.fs().list(dir));
-            orphans.extend(listed.map_err(|error| Error::io("listing of SSTs", dir, error))?);
-        }
-
-        let mut is_any_missing = false;
-        for table in self.tables.lock().iter() {
-            if !orphans.remove(table.path()) {
-                is_any_missing = true;
-                let error = table.report(read_error(table.path(), io::ErrorKind::NotFound.into()));
-                if !error.is_corrupt_data() {
-                    return Err(error);
-                }
-            }
-            // Summary files are plaintext, so an encrypted engine deletes them all.
-            if let Some(path) = table.summary_path().filter(|_| !self.caches.keyring.is_enabled()) {
-                orphans.remove(path);
-            }
-        }
-
-        for path in orphans {
-            let name = path.file_name().unwrap_or_default();
-            if !name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit) {
-                continue;
-            }
-
-            // The manifest may be out of date, and this file may then hold the missing data.
-            let removed = if is_any_missing {
-                let kept = path.with_extension("orphan");
-                tracing::warn!(path = %kept.display(), "an SST is missing, keeping an unused file");
-                self.fs().rename(&path, &kept)
-            } else {
-                sometimes!("engine deletes an orphaned SST");
-                self.fs().remove(&path)
-            };
-            removed.map_err(|error| Error::io("cleanup of unused SSTs", &path, error))?;
-        }
-        Ok(())
-    }
-
     /// Deletes some of the SSTs that no version, iterator or writer refers to. `may_delete` is
     /// called after they have been selected, and cancels the deletion by returning false. Returns
     /// true if it deleted any.
@@ -223,7 +180,12 @@ impl Files {
         }
 
         for table in unused {
-            table.delete();
+            match self.rescue_replacement(&table) {
+                Ok(()) => table.delete(),
+                Err(error) => {
+                    tracing::warn!(path = %table.path().display(), %error, "cannot delete unused SST")
+                }
+            }
             self.disk_bytes.fetch_sub(table.file_bytes(), Ordering::Relaxed);
             if table.has_stale_key() {
                 self.stale_key_bytes.fetch_sub(table.file_bytes(), Ordering::Relaxed);

@@ -221,7 +221,8 @@ impl ManifestFile {
         let paths = self.caches.descriptors.with_spare(|fs| fs.list(&self.dir));
         for path in paths.map_err(|error| Error::io("directory listing", &self.dir, error))? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if name.starts_with(CHECKPOINT_PREFIX) && path != current {
+            let number = name.strip_prefix(CHECKPOINT_PREFIX).map(|it| it.trim_end_matches(".tmp"));
+            if number.is_some_and(|it| it.parse::<u64>().is_ok()) && path != current {
                 self.caches.descriptors.remove_unused(&path);
             }
         }

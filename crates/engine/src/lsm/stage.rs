@@ -51,7 +51,10 @@ pub(super) fn open_stages(
     let mut stages = BTreeMap::new();
     for path in files.fs().list(dir).map_err(|error| Error::io("directory listing", dir, error))? {
         let name = path.file_name().and_then(|name| name.to_str()?.strip_prefix(FILE_PREFIX));
-        let Some(name) = name else { continue };
+        // The engine gives its own files no other extension.
+        let Some(name) = name.filter(|it| !it.contains('.') || it.ends_with(".tmp")) else {
+            continue;
+        };
         let Some(manifest) = read_stage_file(files, &path)? else {
             files.caches.descriptors.remove_unused(&path);
             continue;

@@ -11,7 +11,7 @@ mod scale;
 mod staging;
 mod violations;
 
-use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
+use std::{collections::BTreeMap, fs, ops::Range};
 
 use eventually::eventually_blocking;
 use runtime::Rng;
@@ -593,6 +593,57 @@ fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
     let fixture = fixture.reopen();
     assert_eq!((size(&fixture), fs::read(&summaries[0]).unwrap()), (before, intact));
     assert!(!orphan.exists());
+}
+
+#[test]
+fn orphans_survive_until_the_caller_has_evidence() {
+    let options = Options { keeps_orphans: true, ..options() };
+    let mut fixture = Fixture::new(&options);
+    fixture.put(0..10);
+    let next = fixture.lsm.core.files.next_number();
+    let orphans = Vec::from_iter((next..next + 9).map(|id| fixture.lsm.core.files.path(CF, id)));
+    for orphan in &orphans {
+        fs::write(orphan, "newer data").unwrap();
+    }
+
+    let mut fixture = fixture.reopen();
+    fixture.put(10..20);
+    assert!(orphans.iter().all(|orphan| fs::read(orphan).unwrap() == b"newer data"));
+    fixture.lsm.delete_orphans().unwrap();
+    assert!(orphans.iter().all(|orphan| !orphan.exists()));
+}
+
+#[test]
+fn files_of_other_engines_are_set_aside() {
+    let mut fixture = Fixture::new(&options());
+    let path = |fixture: &Fixture, id| fixture.lsm.core.files.path(CF, id);
+    let count_kept = |fixture: &Fixture| {
+        let all = files(fixture.lsm.core.files.table_dir(CF));
+        all.iter().filter(|path| fs::read(path).unwrap() == b"theirs").count()
+    };
+
+    // They have the names of future SSTs.
+    for id in 1..10 {
+        fs::write(path(&fixture, id), "theirs").unwrap();
+    }
+    fixture.put(0..10);
+    assert_eq!(count_kept(&fixture), 9);
+
+    // One replaces an open SST, which is then deleted.
+    let sst = fixture.runs().slices().next().unwrap().table.path().to_owned();
+    assert!(fixture.lsm.check_files().is_empty());
+    fs::remove_file(&sst).unwrap();
+    fs::write(&sst, "theirs").unwrap();
+    assert!(matches!(fixture.lsm.check_files()[..], [(_, Err(_))]));
+    fixture.lsm.delete_range(CF, &KeyRange::all()).unwrap();
+    fixture.model.clear();
+    fixture.lsm.delete_replaced_files();
+    assert!(!sst.exists());
+    assert_eq!(count_kept(&fixture), 10);
+
+    // Their manifest has been displaced.
+    fs::write(fixture.dir.path().join("MANIFEST.displaced"), "").unwrap();
+    assert_eq!(count_kept(&fixture.reopen()), 10);
 }
 
 #[test]

@@ -109,6 +109,7 @@ impl SstWriter {
     pub(super) fn create(files: &Files, output: Output, id: u64) -> Result<SstWriter> {
         let path = files.path(output.cf, id);
         let failed = |error| Error::io("SST write", &path, error);
+        files.vacate(&path).map_err(failed)?;
         let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
 
         // Old data should not displace what requests read. Their misses alone prove no shortage of
