@@ -82,6 +82,14 @@ fn flush(cluster: &Cluster) {
     cluster.nodes[&STORE].engine.flush().unwrap();
 }
 
+/// Returns the index up to which a truncation needs no further flush.
+fn flushed_index(cluster: &Cluster) -> u64 {
+    let (_, region) = cluster.leader_of(b"a").unwrap();
+    let durable = cluster.nodes[&STORE].engine.durable_snapshot().unwrap().unwrap();
+    let applied = raftstore::state::apply_state(&*durable, region.id).unwrap();
+    applied.map_or(0, |applied| applied.index).max(base(cluster, STORE))
+}
+
 fn has_one_segment(cluster: &Cluster) -> bool {
     cluster.nodes.values().all(|node| node.log.statistics().disk_bytes <= SEGMENT_BYTES)
 }
@@ -93,7 +101,7 @@ fn assert_no_snapshots(cluster: &Cluster) {
 #[test]
 fn truncation_follows_engine_flush_without_sync() {
     let mut cluster = start(1, StoreConfig { log_gc_ticks: 1000, ..local_config() });
-    let initial = base(&cluster, STORE);
+    let initial = flushed_index(&cluster);
     let syncs = engine_syncs(&cluster);
     load(&mut cluster, "a", 4);
     assert_eq!(base(&cluster, STORE), initial, "the applied entries are not durable yet");
@@ -107,11 +115,25 @@ fn truncation_follows_engine_flush_without_sync() {
 }
 
 #[test]
+fn store_that_cannot_flush_frees_the_entries_of_earlier_flushes() {
+    let mut cluster = start(1, local_config());
+    load(&mut cluster, "a", 1);
+    flush(&cluster);
+    let flushed = flushed_index(&cluster);
+    assert!(base(&cluster, STORE) < flushed);
+
+    cluster.engine_sync_paused.insert(STORE);
+    load(&mut cluster, "a", 4);
+    ticks(&mut cluster, 10);
+    assert_eq!(base(&cluster, STORE), flushed);
+}
+
+#[test]
 fn overdue_truncations_share_one_engine_sync() {
     let mut cluster = start(1, local_config());
     split(&mut cluster, &["m".to_owned()]);
     ticks(&mut cluster, 5);
-    let initial = base(&cluster, STORE);
+    let initial = flushed_index(&cluster);
     let syncs = engine_syncs(&cluster);
     must_put(&mut cluster, "z", &"v".repeat(10_000));
     load(&mut cluster, "a", 2);
@@ -132,7 +154,7 @@ fn truncation_forces_no_sync_while_the_engine_is_busy() {
     rate.is_busy = true;
     cluster.input(STORE, Input::WriteRate(rate));
     ticks(&mut cluster, 5);
-    let initial = (base(&cluster, STORE), engine_syncs(&cluster));
+    let initial = (flushed_index(&cluster), engine_syncs(&cluster));
 
     load(&mut cluster, "a", 3);
     ticks(&mut cluster, 200);
@@ -162,14 +184,16 @@ fn repeated_compact_log_commands_run_in_turn() {
         before - 1
     };
 
-    let initial = base(&cluster, STORE);
+    let initial = flushed_index(&cluster);
     let syncs = engine_syncs(&cluster);
     let first = compact(&mut cluster);
-    assert_eq!(base(&cluster, STORE), initial);
+    assert!(base(&cluster, STORE) <= initial);
 
     flush(&cluster);
+    let flushed = flushed_index(&cluster);
     let second = compact(&mut cluster);
-    assert_eq!((base(&cluster, STORE), engine_syncs(&cluster)), (first, syncs));
+    assert!((first..=flushed).contains(&base(&cluster, STORE)) && flushed < second);
+    assert_eq!(engine_syncs(&cluster), syncs);
 
     cluster.run_until(60, "the log is truncated", |cluster| base(cluster, STORE) == second);
     assert_eq!(engine_syncs(&cluster), syncs + 1);

@@ -5,6 +5,9 @@
 //! A truncation therefore waits for the engine to flush by itself. It forces a sync only when the log
 //! is close to its limit, or after [`StoreConfig::log_gc_ticks`](crate::StoreConfig) if the engine is
 //! not busy.
+//!
+//! The entries that an earlier flush has covered wait for nothing. A store on a full disk cannot
+//! flush until it has freed them, and a short-lived process may end before its next flush.
 
 use std::collections::{VecDeque, hash_map::Entry};
 
@@ -17,6 +20,7 @@ use types::{
 
 use crate::{
     error::Result,
+    state,
     store::{AfterSync, Context, Output},
 };
 
@@ -26,6 +30,8 @@ pub(crate) struct Truncations {
     pending: FxHashMap<RegionId, Pending>,
     /// The regions in `pending`, oldest first, each with the tick at which it was queued.
     queue: VecDeque<(u64, RegionId)>,
+    /// The truncations that have been requested since the last tick.
+    requested: FxHashMap<RegionId, (PeerId, u64)>,
     /// The truncations that wait for a forced engine sync.
     forced: FxHashMap<RegionId, (PeerId, u64)>,
 }
@@ -62,6 +68,8 @@ impl Truncations {
         index: u64,
     ) {
         let Some(index) = cx.log_hold.limit(&cx.log, region_id, index) else { return };
+        self.requested.insert(region_id, (peer_id, index));
+
         let truncation = Truncation { index, written: cx.engine.progress().written };
         let new = Pending { peer_id, first: truncation, latest: truncation };
         match self.pending.entry(region_id) {
@@ -91,6 +99,7 @@ impl Truncations {
         if self.queue.is_empty() {
             return Ok(());
         }
+        self.truncate_flushed(cx)?;
 
         let durable = if mutant!("log_truncated_before_engine_flush") {
             u64::MAX
@@ -129,6 +138,32 @@ impl Truncations {
         }
 
         truncate(cx, ready)
+    }
+
+    /// Runs the new truncations as far as the engine's files already hold their entries.
+    fn truncate_flushed<A>(&mut self, cx: &mut Context<A>) -> Result<()> {
+        if self.requested.is_empty() {
+            return Ok(());
+        }
+        let requested = std::mem::take(&mut self.requested);
+        let Some(durable) = cx.engine.durable_snapshot()? else { return Ok(()) };
+
+        let mut flushed = Vec::new();
+        for (region_id, (peer_id, index)) in requested {
+            // The files may still describe an earlier peer of the region.
+            let record = state::region_state(&*durable, region_id)?;
+            let is_same_peer = record.is_some_and(|it| {
+                it.state == state::PeerState::Normal
+                    && it.region.peer_on(cx.config.store_id).is_some_and(|peer| peer.id == peer_id)
+            });
+            if is_same_peer
+                && let Some(applied) = state::apply_state(&*durable, region_id)?
+                && cx.log.term(region_id.0, applied.index).is_ok_and(|term| term == applied.term)
+            {
+                flushed.push((region_id, (peer_id, index.min(applied.index))));
+            }
+        }
+        truncate(cx, flushed)
     }
 
     /// Runs the truncations that requested [`AfterSync::TruncateLogs`].
