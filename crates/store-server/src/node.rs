@@ -23,6 +23,7 @@ mod slow_reads;
 #[cfg(feature = "manual-driver")]
 pub(crate) mod stepped;
 pub(crate) mod stop_check;
+pub(crate) mod upkeep;
 
 use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -42,7 +43,7 @@ use rpc::{
     process::{Process, blocking},
 };
 use runtime::Rng;
-use storage::{RaftHandle, Replication, Storage, StorageOptions};
+use storage::{ClusterClock, RaftHandle, Replication, Storage, StorageOptions};
 use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
 use transport::{Receiver, StoreTransport};
 use types::{ApiMode, ClusterId, ClusterLevel, Code, StoreId};
@@ -55,6 +56,7 @@ use crate::{
         events::StoreEvents,
         health::{Health, HealthWatcher},
         leader_transfer::LeaderTransfer,
+        upkeep::Upkeep,
     },
     scheduler_client::{
         SchedulerClient, StoreMeta, heartbeats::Heartbeats, registration::Registrar,
@@ -94,6 +96,9 @@ pub struct StoreNode {
     /// Holds the data directory lock. `None` for an in-memory store.
     data_dir: Option<Arc<DataDir>>,
     engine_closed: data::EngineClosed,
+    /// `None` for an in-memory store.
+    upkeep: Option<Upkeep>,
+    process: Process,
 }
 
 impl StoreNode {
@@ -162,7 +167,8 @@ impl StoreNode {
         };
 
         let base = settings::with_lock_defaults(config, registrar.initial_level());
-        let (live, fence) = scheduler.live_config(store_id, base).await?;
+        let cluster_clock = addr.map(|_| Arc::new(ClusterClock::new(process.clock.clone())));
+        let (live, fence) = scheduler.live_config(store_id, base, cluster_clock.as_deref()).await?;
         if addr.is_none() {
             // An embedded database writes without the services, which enforce the fence.
             fence.check_writable().map_err(start_error::from_storage)?;
@@ -182,6 +188,7 @@ impl StoreNode {
             config,
             live,
             fence,
+            cluster_clock,
             process,
             scheduler,
             meta,
@@ -221,6 +228,7 @@ impl StoreNode {
             tasks.spawn(boxed(engine_failure::watch(Arc::clone(&data.engine), process.clone())));
         }
         let engine_closed = data.engine_closed.clone();
+        let upkeep = data.upkeep.clone();
         let (storage, data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
         context.pin_configured_key_mode(&storage).await?;
@@ -240,6 +248,11 @@ impl StoreNode {
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
+        if let Some(upkeep) = upkeep.clone().filter(Upkeep::needs_flush)
+            && storage.local_barrier().await.is_ok()
+        {
+            log_upkeep(blocking(move || Ok::<_, StartError>(upkeep.flush_and_compact())).await?);
+        }
 
         context.serve(&ports, &storage, &level, &transport, transport_service, tasks);
         context.spawn_workers(&storage, level, tasks);
@@ -256,6 +269,8 @@ impl StoreNode {
             leader_transfer,
             data_dir,
             engine_closed,
+            upkeep,
+            process: process.clone(),
         })
     }
 
@@ -292,17 +307,41 @@ impl StoreNode {
         self.transport.stop();
     }
 
+    /// Returns a blocking function that stops the store's Raft threads and streams. The directory
+    /// stays locked until [`StoreNode::stop`], and the read pool keeps serving the other stores.
+    pub fn halter(&self) -> impl FnOnce() + Send + use<> {
+        let transport = Arc::clone(&self.transport);
+        let storage = self.storage.clone();
+        move || {
+            transport.stop();
+            storage.shutdown();
+        }
+    }
+
     /// Responds to pending requests and stops the store. Blocks until its directory can be opened
     /// again. The caller must first drop its own handles to the storage layer.
     pub fn stop(mut self) {
         self.reads.stop();
+        let is_unreplicated = upkeep::is_unreplicated(&self.storage);
         self.storage.shutdown();
+
+        let is_sound = self.process.stopped.borrow().is_none() && !self.process.files.lacks_files();
+        if let Some(upkeep) = self.upkeep.as_ref().filter(|_| is_unreplicated && is_sound) {
+            log_upkeep(upkeep.after_stop());
+        }
 
         // The directory stays locked while a job may still write to it.
         let _lock = self.data_dir.take();
         let engine_closed = self.engine_closed.clone();
         drop(self);
         engine_closed.wait();
+    }
+}
+
+/// A failed upkeep only leaves its work to the next one.
+fn log_upkeep(result: raftstore::Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(%error, "failed to free disk space");
     }
 }
 
@@ -378,6 +417,8 @@ struct Context<'a> {
     config: &'a Arc<Config>,
     live: LiveConfig,
     fence: Arc<WriteFence>,
+    /// `None` for an embedded database, which is a single machine and does not poll the scheduler.
+    cluster_clock: Option<Arc<ClusterClock>>,
     process: &'a Process,
     scheduler: SchedulerClient,
     meta: StoreMeta,
@@ -451,6 +492,9 @@ impl Context<'_> {
             Storage::open(engine, clock, replication, options).map_err(start_error::from_storage)
         })
         .await?;
+        if let Some(clock) = &self.cluster_clock {
+            storage.set_cluster_clock(Arc::clone(clock));
+        }
         transport.start(Arc::new(storage.raft().clone()), snapshots);
         Ok((storage, dir))
     }

@@ -15,7 +15,7 @@ use engine::{
     data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
 };
 use raft_log::{RaftLog, RaftLogWriter};
-use raftstore::snapshot::Snapshots;
+use raftstore::{snapshot::Snapshots, store::DiskSpace};
 use rpc::process::{Process, blocking};
 use runtime::{Fs, file_guard, platform::Fallback, real::RealFs, sim::SimFs};
 use storage::{StoreIdent, identity};
@@ -27,6 +27,7 @@ use super::resources::{StoreResources, stores_on_disk};
 use super::{
     disk::{self, Disk},
     fsync::{SyncPolicy, SyncedFs},
+    upkeep::Upkeep,
 };
 use crate::{
     scheduler_client::{ClusterState, SchedulerClient},
@@ -58,6 +59,8 @@ pub(crate) struct StoreData {
     pub(crate) dir: Option<Arc<DataDir>>,
     /// `None` for an in-memory store.
     pub(crate) disk: Option<Arc<Disk>>,
+    /// `None` for an in-memory store.
+    pub(crate) upkeep: Option<Upkeep>,
     /// The data keys, if the store is encrypted.
     keys: Option<Arc<DirKeys>>,
     /// The size limit of the Raft log.
@@ -100,6 +103,7 @@ impl StoreData {
         let sharers = u64::from(stores_on_disk(config, &path));
         let options = engine::Options {
             close_signal: Some(close_signal),
+            keeps_orphans: true,
             pacer: Some(resources.pacer(&path, &process.clock)),
             ..engine_options(config, if is_in_memory { 0 } else { disk::space(&path).0 / sharers })
         };
@@ -124,7 +128,9 @@ impl StoreData {
 
         // Opening the Raft log reads its contents, which can take seconds on a long-running store.
         let snapshot_engine = Arc::clone(&engine);
-        let (log, log_writer, snapshots) = blocking(move || {
+        let is_embedded = config.server.addr.is_empty();
+        let log_disk = Arc::clone(&disk);
+        let (log, log_writer, snapshots, upkeep) = blocking(move || {
             if !is_persistent {
                 fs.create_dir_all(&path).map_err(|error| create_dir_error(&path, error))?;
             }
@@ -135,13 +141,33 @@ impl StoreData {
                 raft_log::Options::in_memory()
             };
             let options = raft_log::Options { cache_bytes, keyring: keyring.clone(), ..options };
-            let opened = RaftLog::open(Arc::clone(&fs), &path.join("raft"), &options);
-            let (log, log_writer) =
+            let log_dir = path.join("raft");
+            let opened = RaftLog::open(Arc::clone(&fs), &log_dir, &options);
+            let (log, mut log_writer) =
                 opened.map_err(raftstore::Error::Log).map_err(start_error::from_raftstore)?;
+            if let bytes @ 1.. = log.statistics().torn_bytes {
+                let path = log_dir.display();
+                tracing::warn!(%path, bytes, "discarded a torn write at the end of the Raft log");
+            }
+
             let dir = path.join("snapshots");
-            let snapshots = Snapshots::open_with_keys(fs, &dir, snapshot_engine, keyring)
+            let engine = Arc::clone(&snapshot_engine);
+            let snapshots = Snapshots::open_with_keys(fs.clone(), &dir, snapshot_engine, keyring)
                 .map_err(start_error::from_raftstore)?;
-            Ok::<_, StartError>((log, log_writer, snapshots))
+
+            let upkeep = is_persistent.then(|| Upkeep {
+                engine,
+                log: log.clone(),
+                log_fs: fs,
+                log_dir,
+                is_embedded,
+            });
+            if let Some(upkeep) = &upkeep {
+                let is_low = log_disk.check_space(&*upkeep.engine) < DiskSpace::Sufficient;
+                let done = upkeep.before_start(&mut log_writer, &snapshots, is_low);
+                done.map_err(start_error::from_raftstore)?;
+            }
+            Ok::<_, StartError>((log, log_writer, snapshots, upkeep))
         })
         .await?;
 
@@ -156,6 +182,7 @@ impl StoreData {
             snapshots,
             dir,
             disk,
+            upkeep,
             keys,
             log_bytes_max,
         })
@@ -302,7 +329,8 @@ async fn open_engine(
         disk.hold_released_space();
     }
     // The process's file system waits for a descriptor, but the engine can close an SST instead.
-    let mut engine_fs = disk.wrap(process.files.wrap(Arc::new(RealFs), engine_file_kind));
+    let dirs = Arc::clone(process.files.dirs());
+    let mut engine_fs = disk.wrap(process.files.wrap(dirs.clone(), engine_file_kind));
     let delay = config.storage.test_read_delay;
     if !delay.is_zero() {
         tracing::warn!(?delay, "SST reads are artificially delayed by storage.test-read-delay");
@@ -315,7 +343,6 @@ async fn open_engine(
 
     // Opening the engine can take seconds, because it may have to replay a WAL.
     let fs = disk.wrap(process.fs.clone());
-    let engine_path = path.join("engine");
     let disk = Arc::clone(disk);
     let masters = config.master_keys()?;
     let (locked, keys, engine) = blocking(move || {
@@ -328,6 +355,9 @@ async fn open_engine(
 
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
+        // RocksDB opens its own files, and must not follow the name into another directory.
+        let stable_path = (kind == Kind::RocksDb).then(|| dirs.stable_path(&path)).flatten();
+        let engine_path = stable_path.as_ref().unwrap_or(&path).join("engine");
         let engine = engine::open_on(&engine_fs, kind, &engine_path, &options)?;
         Ok::<_, StartError>((locked, keys, engine))
     })

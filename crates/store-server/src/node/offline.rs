@@ -10,8 +10,12 @@ use engine::{
 };
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::snapshot::Snapshots;
-use runtime::{Fs, real::RealFs};
+use runtime::{
+    Clock, Fs,
+    real::{RealClock, RealFs},
+};
 use scheduler::{Store, recovery::Survivor};
+use storage::identity;
 use types::{Code, StoreId};
 
 use super::disk;
@@ -31,8 +35,8 @@ pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartErr
     Ok(Survivor { store: Store { id: store.id, ..Store::default() }, inventory })
 }
 
-/// Lets the stopped store in `dir` start without its lost Raft log. An unreadable log is kept under
-/// another name. Returns the number of reset replicas.
+/// Resets all replicas of the stopped store in `dir`, whose Raft log is lost or whose volume was
+/// restored. An unreadable log is kept under another name. Returns the number of replicas.
 ///
 /// # Errors
 /// Returns the errors of [`read_store`].
@@ -59,11 +63,20 @@ pub fn reset_lost_logs(dir: &Path, masters: &MasterKeys) -> Result<usize, StartE
     let snapshots =
         Snapshots::open_with_keys(Arc::new(RealFs), &dir.join("snapshots"), engine, keyring)
             .map_err(start_error::from_raftstore)?;
-    let count = raftstore::store::reset_lost_logs(&*store.engine, &log, &snapshots)
+    let now_ms = RealClock::new().wall_ms();
+    let count = raftstore::store::recover_log(&*store.engine, &log, &snapshots, now_ms)
         .map_err(start_error::from_raftstore)?;
     writer.sync().map_err(raftstore::Error::Log).map_err(start_error::from_raftstore)?;
     if log.statistics().is_waiting_for_space {
         return Err(engine::Error::DiskFull { path: dir.to_owned() }.into());
+    }
+
+    // The scheduler may accept an old copy only after its replicas are durably reset.
+    let engine = &*store.engine;
+    let state = identity::load_registration_state(engine).map_err(start_error::from_storage)?;
+    if let Some(mut state) = state {
+        state.supersede(now_ms);
+        identity::save_registration_state(engine, &state).map_err(start_error::from_storage)?;
     }
     Ok(count)
 }
@@ -103,7 +116,11 @@ fn open(dir: &Path, masters: &MasterKeys) -> Result<StoppedStore, StartError> {
         unreachable!("opening the directory verified that it belongs to a store")
     };
 
-    let options = engine::Options { keyring: keyring.clone(), ..engine::Options::default() };
+    let options = engine::Options {
+        keyring: keyring.clone(),
+        keeps_orphans: true,
+        ..engine::Options::default()
+    };
     let engine = engine::open(kind, &dir.join("engine"), &options)?;
     let log_options =
         raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };

@@ -7,6 +7,7 @@ use runtime::Clock;
 use storage::Storage;
 
 use super::throttle::{Throttle, scanning};
+use crate::node::upkeep::is_unreplicated;
 
 /// The number of keys scanned per step before yielding to other tasks.
 const SWEEP_KEYS: usize = 4096;
@@ -18,8 +19,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// then use at most 2% of a core, however much data the store has.
 const REST_FACTOR: u32 = 50;
 
-/// Scans for expired keys and deletes them in batches. A sweep starts on each tick, or earlier
-/// once a key is known to have expired. Runs until the process drains.
+/// How long the stop of an unreplicated store waits for a sweep. Its process may never live longer.
+const STOP_GRACE: Duration = Duration::from_secs(1);
+
+/// Scans for expired keys and deletes them in batches, until the process drains. A sweep starts on
+/// each tick, or earlier once a key is known to have expired.
+///
+/// A store does not know what has expired while it was down, so it also sweeps after its start.
 pub(crate) async fn run(
     storage: Storage,
     mut ticks: Ticks,
@@ -27,28 +33,43 @@ pub(crate) async fn run(
     process: Process,
 ) {
     let mut check = timer::ticks(CHECK_INTERVAL);
-    let mut rest_until = Duration::ZERO;
+    // Only leaders delete keys, and a replicated store starts without any.
+    let mut is_due = is_unreplicated(&storage);
+    let mut rest_until = None;
 
     loop {
-        tokio::select! {
-            () = ticks.tick() => {}
-            _ = check.tick() => {
-                if process.clock.monotonic() < rest_until || !storage.has_expired_keys() {
-                    continue;
-                }
-            }
-            () = listen::until_draining(process.phase()) => return,
+        while !is_due {
+            is_due = tokio::select! {
+                () = ticks.tick() => true,
+                _ = check.tick() => rest_until.is_none_or(|until| {
+                    process.clock.monotonic() >= until && storage.has_expired_keys()
+                }),
+                () = listen::until_draining(process.phase()) => return,
+            };
         }
 
-        let mut busy = Duration::ZERO;
-        let result = tokio::select! {
-            result = sweep(&storage, &mut throttle, &*process.clock, &mut busy) => result,
-            () = listen::until_draining(process.phase()) => return,
+        let stopping = async {
+            listen::until_draining(process.phase()).await;
+            if is_unreplicated(&storage) {
+                tokio::time::sleep(STOP_GRACE).await;
+            }
         };
-        if let Err(error) = result {
+        let mut busy = Duration::ZERO;
+        let finished = tokio::select! {
+            result = sweep(&storage, &mut throttle, &*process.clock, &mut busy) => Some(result),
+            () = stopping => None,
+        };
+
+        // The next process skips the ranges that an interrupted sweep has covered.
+        let is_interrupted = finished.is_none();
+        if let Err(error) = finished.unwrap_or_else(|| throttle.checkpoint(&storage)) {
             tracing::warn!(%error, code = %error.code(), "failed to delete expired keys");
         }
-        rest_until = process.clock.monotonic() + REST_FACTOR * busy;
+        if is_interrupted {
+            return;
+        }
+        is_due = false;
+        rest_until = Some(process.clock.monotonic() + REST_FACTOR * busy);
     }
 }
 

@@ -1,12 +1,13 @@
 //! The scrub worker, which has the engine verify its SSTs, to find corruption in cold data.
 //!
 //! A pass is spread evenly over its interval. The engine persists its position, so the worker needs
-//! no state to survive a restart. The raftstore rebuilds the replicas that turn out to be corrupt.
+//! no state to survive a restart. Each start takes one step at once, because the process may end before
+//! its first pause does. The raftstore rebuilds the replicas that turn out to be corrupt.
 
 use std::{sync::Arc, time::Duration};
 
 use config::Config;
-use engine::Engine;
+use engine::{Engine, Scrubbed};
 use rpc::{live_config::LiveConfig, net::listen, process::Process};
 use types::StoreId;
 
@@ -56,6 +57,11 @@ pub(crate) async fn run(
     config: LiveConfig,
     process: Process,
 ) {
+    // A pass over a smaller store would end at every start.
+    if Pace::new(&config.current()).is_some() && engine.statistics().disk_bytes > STEP_BYTES_MAX {
+        scrub_step(store, &*engine, step_size(&*engine));
+    }
+
     loop {
         let pace = Pace::new(&config.current());
         tokio::select! {
@@ -74,14 +80,10 @@ async fn keep_scrubbing(store: StoreId, engine: &dyn Engine, pace: Option<Pace>)
 
     loop {
         pause(engine, pace, step_bytes).await;
-        step_bytes = (engine.statistics().disk_bytes / 100).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
-        let step = match allow_blocking(|| engine.scrub(step_bytes)) {
-            Ok(step) => step,
-            Err(error) => {
-                tracing::warn!(%store, %error, code = %error.code(), "scrub failed");
-                tokio::time::sleep(RETRY_PAUSE).await;
-                continue;
-            }
+        step_bytes = step_size(engine);
+        let Some(step) = scrub_step(store, engine, step_bytes) else {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            continue;
         };
 
         step_bytes = step_bytes.max(step.bytes);
@@ -92,6 +94,17 @@ async fn keep_scrubbing(store: StoreId, engine: &dyn Engine, pace: Option<Pace>)
             pass_bytes = 0;
         }
     }
+}
+
+fn step_size(engine: &dyn Engine) -> u64 {
+    (engine.statistics().disk_bytes / 100).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
+}
+
+/// Runs one step, and logs its error.
+fn scrub_step(store: StoreId, engine: &dyn Engine, bytes: u64) -> Option<Scrubbed> {
+    let step = allow_blocking(|| engine.scrub(bytes));
+    step.inspect_err(|error| tracing::warn!(%store, %error, code = %error.code(), "scrub failed"))
+        .ok()
 }
 
 /// Waits for the time that a step of `bytes` should take.

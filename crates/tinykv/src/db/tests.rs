@@ -1,6 +1,8 @@
 //! Tests that split and merge regions underneath a database. `tests/it/db.rs` has the tests that
 //! need only the public API.
 
+mod short_runs;
+
 use std::{
     collections::BTreeMap,
     ops::Bound::{self, Excluded, Included, Unbounded},
