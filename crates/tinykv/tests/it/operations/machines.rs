@@ -3,10 +3,12 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
+    time::Duration,
 };
 
 use chaos::disk;
 use serde_json::{Value, json};
+use server::recovery::RegionsRecovery;
 
 use super::{page::Section, site::Site};
 
@@ -388,21 +390,40 @@ pub(super) fn recover_lost_logs(section: &Section, site: &mut Site) {
         status(site).out.matches("has lost its Raft log").count() == 2
     });
 
-    // The recovery outlasts a restart of the scheduler, and waits for a store that restarts too.
-    let mut recovery = site.command("shell", &recover).spawn().unwrap();
-    let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line.contains("Unsafe recovery started")));
+    site.ok(&recover);
+    assert_eq!(site.ok("tinykv get x"), "3\n");
+    site.wait_until("the replicas are rebuilt", |site| status(site).code == 0);
+    site.ok("tinykv verify");
+
+    // A recovery that waits for store 3 outlasts a restart of the scheduler and of a reset store.
+    for node in ["store-3", "store-2", "store-1"] {
+        site.stop(node);
+    }
+    lose_log(site, 1);
+    lose_log(site, 2);
+    begin_recovery(site);
     site.kill("scheduler-1");
     site.kill("store-2");
-    recovery.kill().unwrap();
-    recovery.wait().unwrap();
     site.start_scheduler();
+    site.wait_until("the recovery resumes", |site| {
+        site.api("admin/unsafe/remove-failed-stores/show").to_string().contains("is waiting")
+    });
+
     site.start_store(2);
+    site.start_store(3);
     site.wait_until("the region is recovered", |site| {
         site.run_at("shell", "tinykv get x").out == "3\n"
     });
-    site.wait_until("the replicas are rebuilt", |site| status(site).code == 0);
-    site.ok("tinykv verify");
+}
+
+/// Confirms a recovery of regions, which the command line would decline while it can only wait.
+fn begin_recovery(site: &Site) {
+    let endpoints = [site.map_addresses("10.0.0.1:2379")];
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let recovery = RegionsRecovery::new(&endpoints, Duration::ZERO, Default::default());
+        recovery.unwrap().start(&[]).await.unwrap();
+    });
 }
 
 pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
