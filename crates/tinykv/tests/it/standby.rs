@@ -417,7 +417,7 @@ async fn dead_backup_is_reported_until_its_barrier_is_removed() {
     assert!(status(&cluster)["problems"].to_string().contains(problem));
     let dashboard = async || get(&cluster, "/dashboard").await;
     eventually("the dashboard", dashboard, |page| page.contains(problem)).await;
-    let metric = format!("tinykv_backup_checkpoint_timestamp_seconds{{}} {seconds}");
+    let metric = format!("tinykv_backup_checkpoint_timestamp_seconds {seconds}");
     assert!(get(&cluster, "/metrics").await.contains(&metric));
 
     tinykv(&cluster, &["barriers", "remove", NAME]);

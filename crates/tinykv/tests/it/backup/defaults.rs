@@ -48,7 +48,7 @@ async fn backup_without_space_fails_leaves_nothing_and_prunes() {
     assert_eq!(names.len(), 2);
 
     put_all(&client, &numbered(1, "third")).await;
-    let backup = ["backup", path, "--keep", "0s", "--min-free", "1000TiB"];
+    let backup = ["backup", path, "--keep", "1ms", "--min-free", "1000TiB"];
     let (code, _, stderr) = run(&cluster, &backup, b"");
     assert!(code == Some(1) && stderr.contains("must stay free"), "{stderr}");
     assert_eq!(repository.names().await.unwrap(), names[1..]);
