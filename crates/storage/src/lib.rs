@@ -64,9 +64,10 @@ pub use lock_policy::{LockDurability, LockPolicy};
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{
-    ChangeView, ChangeWait, DataVersion, DataVersionReader, DiskJob, DiskThreads, GcPass,
-    LockWaitEnv, Proposal, RaftHandle, ReadTarget, Replication, Storage, StorageOptions, Sweep,
-    TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion, user_range,
+    ChangeView, ChangeWait, ClusterClock, DataVersion, DataVersionReader, DiskJob, DiskThreads,
+    GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget, Replication, Storage, StorageOptions,
+    Sweep, TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion,
+    user_range,
 };
 #[cfg(feature = "manual-driver")]
 pub use shell::{Driven, Driver, EntryApplier};

@@ -1,5 +1,7 @@
 //! The I/O shell of this crate. Only these modules start threads, wait or read clocks.
 
+mod clock_offset;
+mod cluster_clock;
 mod consistency;
 mod data_version;
 mod destroy;
@@ -30,6 +32,7 @@ mod txn_read;
 mod view;
 mod wait_list;
 
+pub use cluster_clock::ClusterClock;
 pub use data_version::{DataVersion, DataVersionReader};
 pub use disk_reads::{DiskJob, DiskThreads};
 #[cfg(feature = "manual-driver")]

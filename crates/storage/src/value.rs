@@ -2,8 +2,8 @@
 //!
 //! In v1, the user value is stored as is. In v1ttl and v2, it is followed by a trailer:
 //! `value | expire_at_ms u64 (only if bit 0 of flags) | flags u8`. The store that proposes the
-//! write computes the expiry time from its own clock. Each reader compares the expiry time with the
-//! reader's clock.
+//! write computes the expiry time, and each reader compares it with the current time. Both use the
+//! cluster's time (`shell/cluster_clock.rs`).
 
 use types::{ApiMode, Bytes, Cf, codec::DecodeError, key};
 

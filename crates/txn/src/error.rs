@@ -304,13 +304,13 @@ pub enum KeyError {
     /// The request's timestamp is ahead of the TSO, which cannot have allocated it yet. Sent to
     /// clients as an `abort` error.
     #[error(
-        "timestamp {ts} is in the future: the TSO cannot have allocated a timestamp above {limit} \
-         yet"
+        "timestamp {ts} is in the future: the TSO has only reached {limit}; use a timestamp from \
+         the scheduler, or correct the client's clock"
     )]
     InTheFuture {
         /// The rejected timestamp.
         ts: TimeStamp,
-        /// The highest timestamp that the store currently accepts.
+        /// The highest timestamp that the store has received from the TSO.
         limit: TimeStamp,
     },
     /// The request is invalid. Sent to clients as an `abort` error.

@@ -123,7 +123,7 @@ pub use layout::Key;
 pub use lock::{Lock, LockKind};
 pub use lock_wait::LockWaits;
 #[cfg(feature = "mutants")]
-pub use mutants::{MUTANTS, SCAN_MUTANTS};
+pub use mutants::{CLOCK_MUTANTS, MUTANTS, SCAN_MUTANTS};
 pub use read::{FoundKey, Isolation, KvPair, Read};
 pub use reader::{Reader, TxnRecord};
 pub use scanner::{ScanOptions, ScanPage};

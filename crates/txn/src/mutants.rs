@@ -59,6 +59,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_split_ignores_fences", "a split leaves a part of a prepared range without a fence"),
 ];
 
+/// The mutants that need a machine or a client with a wrong clock.
+pub const CLOCK_MUTANTS: &[(&str, &str)] = &[
+    ("expiry_follows_wall_clock", "one machine's wrong clock makes a key expire early"),
+    ("txn_future_timestamp_is_accepted", "a read from the future hides an acknowledged write"),
+];
+
 /// The mutants that need scans of deleted and rewritten keys, as in the serializable simulation.
 pub const SCAN_MUTANTS: &[(&str, &str)] =
     &[("txn_scan_skips_rewritten_keys", "a scan misses a key that was deleted and written again")];

@@ -161,9 +161,8 @@ pub const TSO_AHEAD_MAX: Duration = TSO_WINDOW;
 /// How often the TSO advances its physical time to match the clock.
 pub const TSO_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How far a client's timestamp may exceed the latest timestamp that the scheduler has allocated.
-/// The value is TiKV's default `storage.max-ts.max-drift`. It is also the interval at which a store
-/// refreshes its timestamp bound from the scheduler.
+/// How far ID and TSO recovery resumes above the stores' bounds. It covers the timestamps that were
+/// allocated but have reached no store. A store of 0.5.0 accepts timestamps this far ahead.
 pub const TS_AHEAD_MAX: Duration = Duration::from_secs(60);
 
 /// The number of IDs that the scheduler reserves with each durable write.

@@ -41,6 +41,16 @@ impl fmt::Display for TimeStamp {
     }
 }
 
+/// The time on which the clocks of the cluster's machines agree. It is never ahead of the TSO, and
+/// unlike a timestamp it does not skip ahead when a scheduler restarts or is rebuilt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterTime {
+    /// The time in Unix milliseconds.
+    pub unix_ms: u64,
+    /// Whether a majority of the machines agrees. Otherwise the time is the scheduler's estimate.
+    pub is_confirmed: bool,
+}
+
 /// Formats a time since the Unix epoch as RFC 3339 with second precision, e.g.
 /// `2026-01-31T08:15:00Z`.
 pub fn utc(since_1970: Duration) -> String {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use types::{Seen, StoreId, TimeStamp};
+use types::{Seen, StoreId, TimeStamp, timestamp::ClusterTime};
 
 use crate::{
     ClockSource, IdBatch, LogPosition, Now, RecoveryOutcome, Response, Result, Scheduler, TimeStep,
@@ -68,6 +68,15 @@ impl Scheduler {
     /// no majority agrees on the time.
     pub fn timestamp_offset_ms(&self, now: Now) -> Option<i64> {
         self.time.timestamp_offset_ms(now)
+    }
+
+    /// Returns the time by which stores expire keys. Unlike a timestamp, it needs no write to the log.
+    pub fn cluster_time(&mut self, now: Now) -> ClusterTime {
+        // The report of the store that asks may complete a majority.
+        if self.time.is_review_due(now) || !self.time.cluster_time(now).is_confirmed {
+            self.review_clocks(now);
+        }
+        self.time.cluster_time(now)
     }
 
     /// Returns the address of each reporting node, and how many milliseconds its clock is ahead of
@@ -155,6 +164,8 @@ impl Scheduler {
         self.etcd.mark_stale();
         // The log may lack range deletions too. Readers wait until this record is durable.
         let _ = self.record_history_gap();
+        // It may also lack a longer life time.
+        self.commit(crate::gc::keep_all_versions());
     }
 
     /// Finishes recovery if all stores have reported or the deadline has passed.

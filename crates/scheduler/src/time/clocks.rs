@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use types::{StoreId, limits::TSO_WINDOW, marks::mutant};
+use types::{StoreId, limits::TSO_WINDOW, marks::mutant, timestamp::ClusterTime};
 
 use super::{
     Time,
@@ -58,6 +58,8 @@ pub(crate) struct Clocks {
     /// Whether a majority has agreed with the local clock. Until then, TSO time may have started
     /// too low, and catches up without waiting for [`STEP_DELAY`].
     is_confirmed: bool,
+    /// The reference clock at the last review. A later step of the local clock does not move it.
+    reviewed: Option<TimeSample>,
     /// Whether a majority was close to the reference clock at the last review.
     has_majority: bool,
     /// Since when a majority has been ahead of TSO time.
@@ -124,6 +126,16 @@ impl Time {
     pub(crate) fn timestamp_offset_ms(&self, now: Now) -> Option<i64> {
         let offset_ms = difference_ms(self.oracle.next_physical(now), self.oracle.reference(now));
         self.clocks.has_majority.then_some(offset_ms)
+    }
+
+    /// Returns the reference clock, or TSO time if that is behind.
+    pub(crate) fn cluster_time(&self, now: Now) -> ClusterTime {
+        let reached = self.oracle.reached(now);
+        let reference = self.clocks.reviewed.map_or(reached, |sample| sample.at(now));
+        // TSO time jumps to the reference clock with this leader's first timestamp.
+        let time = if self.oracle.is_started() { reference.min(reached) } else { reference };
+        let is_confirmed = self.clocks.has_majority && reference <= time + TSO_WINDOW;
+        ClusterTime { unix_ms: millis(time), is_confirmed }
     }
 
     /// Returns the address of each reporting node, and how many milliseconds its clock is ahead of
@@ -195,6 +207,8 @@ impl Time {
             if !is_started && is_credible { guess } else { reached }
         };
         self.oracle.set_reference(now, reference);
+        let time = self.oracle.reference(now);
+        self.clocks.reviewed = Some(TimeSample { monotonic: now.monotonic, time });
         self.clocks.has_majority = survey.supports(reference, TSO_WINDOW);
         self.track_slow_clocks(nodes, now, reference);
 

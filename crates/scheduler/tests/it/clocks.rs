@@ -49,6 +49,12 @@ impl Cluster {
         (self.ts().physical_ms() - self.elapsed_ms).cast_signed() - 1000 * HOUR_MS
     }
 
+    /// Returns how far the cluster time is ahead of the true time, and whether it is confirmed.
+    fn time_error_ms(&mut self) -> (i64, bool) {
+        let time = self.core.cluster_time(self.now());
+        ((time.unix_ms - self.elapsed_ms).cast_signed() - 1000 * HOUR_MS, time.is_confirmed)
+    }
+
     fn report_clocks(&mut self) {
         for id in [1, 2] {
             let source = ClockSource::Store(StoreId(id as u64));
@@ -111,6 +117,36 @@ fn timestamps_follow_only_a_lasting_majority() {
     assert_eq!(cluster.core.timestamp_offset_ms(cluster.now()), Some(-HOUR_MS));
     cluster.run(20);
     assert_eq!(cluster.error_ms(), HOUR_MS);
+}
+
+#[test]
+fn cluster_time_ignores_one_wrong_clock_and_restarts() {
+    for (machine, error_ms) in [(0, HOUR_MS), (0, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
+        let mut cluster = Cluster::new();
+        cluster.errors_ms[machine] = error_ms;
+        assert_eq!(cluster.time_error_ms(), (0, true));
+        cluster.run(100);
+        assert_eq!(cluster.time_error_ms(), (0, true));
+
+        cluster.restart();
+        assert!(cluster.error_ms() > 1000, "timestamps should skip the rest of their window");
+        assert_eq!(cluster.time_error_ms(), (0, true));
+    }
+}
+
+#[test]
+fn cluster_time_is_unconfirmed_until_timestamps_follow_a_majority() {
+    let mut cluster = Cluster::new();
+    cluster.errors_ms = [HOUR_MS; 3];
+    cluster.run(5);
+    assert_eq!(cluster.time_error_ms(), (0, false));
+    cluster.run(20);
+    assert_eq!(cluster.time_error_ms(), (HOUR_MS, true));
+
+    cluster.reopen();
+    assert!(!cluster.time_error_ms().1, "no store has reported");
+    cluster.report_clocks();
+    assert_eq!(cluster.time_error_ms(), (HOUR_MS, true));
 }
 
 #[test]

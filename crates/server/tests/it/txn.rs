@@ -147,9 +147,7 @@ async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
 
-    // Read at a timestamp slightly ahead of the TSO.
-    let now = lookup(&server).await.min_ts().await;
-    let read_at = ((now.physical + 30_000) as u64) << 18;
+    let read_at = wire::compose_ts(&lookup(&server).await.min_ts().await);
     assert!(txn.get(read_at, "a").await.not_found);
 
     let request = |key: &'static str, try_one_pc| PrewriteRequest {

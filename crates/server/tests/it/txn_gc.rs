@@ -175,13 +175,13 @@ async fn kv_gc_is_unimplemented_as_in_tikv() {
 }
 
 #[tokio::test]
-async fn rejects_far_future_timestamps() {
+async fn rejects_future_timestamps() {
     const FUTURE: &str = "in the future";
     let server = cluster(ApiMode::V1).await;
     let mut txn = txn_at(&server, b"a").await;
     let now = lookup(&server).await.min_ts().await;
     let seconds = |ahead: i64| ((now.physical + 1000 * ahead) as u64) << 18;
-    for far in [seconds(3600), u64::MAX - 1] {
+    for far in [seconds(50), seconds(3600), u64::MAX - 1] {
         let rejected = txn.get(far, "a").await.error.unwrap();
         assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
         let rejected = txn.prewrite(far, vec![mutation(Op::Put, "a", "1")]).await;
@@ -201,10 +201,7 @@ async fn rejects_far_future_timestamps() {
     assert!(rejected[0].abort.contains(FUTURE), "{rejected:?}");
     let rejected = txn.commit(10, u64::MAX, &["a"]).await.error.unwrap();
     assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
-    // Reads are allowed at the maximum timestamp. They are also allowed slightly in the future,
-    // because the scheduler may have issued that timestamp to another client.
     assert!(txn.get(u64::MAX, "a").await.not_found);
-    assert!(txn.get(seconds(30), "a").await.not_found);
     let one_phase = PrewriteRequest {
         try_one_pc: true,
         ..wire::prewrite(Some(txn.context.clone()), 10, vec![mutation(Op::Put, "a", "1")])
@@ -212,7 +209,7 @@ async fn rejects_far_future_timestamps() {
     let committed = txn.client.kv_prewrite(one_phase).await.unwrap().into_inner();
     assert_eq!(committed.errors, []);
     let at = committed.one_pc_commit_ts;
-    assert!(seconds(30) < at && at < seconds(120), "{at}");
+    assert!(at <= wire::compose_ts(&lookup(&server).await.min_ts().await), "{at}");
 
     // GC with a safe point in the future removes nothing and does not cause reads to be rejected.
     txn.put(at, at + 1, &["a"], "2").await;

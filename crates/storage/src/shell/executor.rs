@@ -37,7 +37,7 @@ use super::{
     latched::{LatchTable, Latched},
     lock_waits::{LockWait, WaitTable},
     storage::LeaderSnapshot,
-    ts_limit::TsLimit,
+    ts_limit::{TsLimit, tso_unavailable},
 };
 use crate::{
     Error, KeyModeGuard, Purpose, Result, TxnWrite,
@@ -221,6 +221,11 @@ impl Executor {
     /// key, so it cannot collide with the per-region permits, which are keyed by region ID.
     pub(super) async fn acquire_persist_permit(&self) -> Latched {
         self.permits.acquire(vec![Bytes::new()]).await
+    }
+
+    /// Acquires the exclusive permit to fetch a timestamp for a check of a request's timestamp.
+    pub(super) async fn acquire_fetch_permit(&self) -> Latched {
+        self.permits.acquire(vec![Bytes::from_static(b"fetch")]).await
     }
 
     /// Acquires the region's permit, if a command of `size` bytes needs it.
@@ -647,11 +652,8 @@ impl Storage {
             return Ok(());
         };
 
-        let now = Wait::Scheduler.on(timestamps.timestamp()).await.map_err(|reason| {
-            let reason = format!("failed to get a timestamp from the scheduler: {reason}");
-            RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }
-        })?;
-        self.observe_tso(now).await?;
+        let fetched = Wait::Scheduler.on(Box::pin(self.fetch_timestamp(&**timestamps))).await?;
+        let now = fetched.map_err(|reason| tso_unavailable(&reason))?;
         executor.concurrency.raise_max_ts(now);
         executor.mark_synced(region, term);
         Ok(())

@@ -48,14 +48,14 @@ impl Storage {
     /// because clients interpret a resolved timestamp of 0 as unknown.
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
         let timestamps = self.inner().executor().timestamps.as_ref()?;
-        // An unavailable scheduler only delays the resolved timestamp, because callers try again.
-        let ts = timestamps.timestamp().await.ok()?;
-
-        if let Err(error) = self.observe_tso(ts).await {
-            self.warn_ts_not_persisted(&error);
-            return None;
+        match self.fetch_timestamp(&**timestamps).await {
+            // An unavailable scheduler only delays the resolved timestamp, because callers try again.
+            Ok(fetched) => fetched.ok(),
+            Err(error) => {
+                self.warn_ts_not_persisted(&error);
+                None
+            }
         }
-        Some(ts)
     }
 
     pub(super) fn warn_ts_not_persisted(&self, error: &Error) {

@@ -4,7 +4,7 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -23,7 +23,7 @@ use types::{
 };
 
 use super::{
-    DiskThreads, Proposal, View,
+    ClusterClock, DiskThreads, Proposal, View,
     executor::{CommandGuards, Executor, TimestampOracle},
     proposal::{FromCommandResult, ReadTerm, Slot},
     replicated::{RaftHandle, Replicated, Replication, StartShell},
@@ -83,6 +83,7 @@ pub(super) struct Inner {
     key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
     executor: Executor,
     pub(super) disk_threads: Option<Arc<dyn DiskThreads>>,
+    cluster_clock: OnceLock<Arc<ClusterClock>>,
     /// What MVCC GC and the TTL sweep know from their earlier scans.
     pub(super) marks: Mutex<Marks>,
     /// Held while changed marks are written to the engine.
@@ -247,6 +248,7 @@ impl Storage {
             key_mode_pinner,
             executor,
             disk_threads,
+            cluster_clock: OnceLock::new(),
             marks: Mutex::new(marks),
             marks_writer: Mutex::default(),
             unswept: Mutex::default(),
@@ -298,6 +300,12 @@ impl Storage {
         self.inner.replicated.key_mode.get_or_set(pinned);
     }
 
+    /// Makes keys expire by `clock` instead of the wall clock. Call this method once, before serving
+    /// requests, unless the store is the cluster's only machine.
+    pub fn set_cluster_clock(&self, clock: Arc<ClusterClock>) {
+        assert!(self.inner.cluster_clock.set(clock).is_ok(), "the cluster clock is already set");
+    }
+
     /// Returns the handle for delivering Raft messages and scheduler commands.
     pub fn raft(&self) -> &RaftHandle {
         &self.inner.replicated.handle
@@ -316,7 +324,7 @@ impl Storage {
         }
 
         // The order matters. The read stamp for the lease check must be taken before the snapshot.
-        // The wall clock reading and all region checks must come after the snapshot.
+        // The expiry clock reading and all region checks must come after the snapshot.
         let read_stamp = replicated.handle.views().read_stamp();
         let snapshot = replicated.snapshot()?;
         let now_ms = self.inner.now_ms();
@@ -426,9 +434,10 @@ impl Storage {
         value: Bytes,
         ttl_s: u64,
     ) -> Proposal<()> {
-        let now_ms = self.inner.now_ms();
-        self.inner.note_ttls(&[ttl_s], now_ms);
-        self.write(|checks| checks.put(ctx, cf, KvPair { key, value }, ttl_s, now_ms))
+        self.write(|checks| {
+            let now_ms = self.inner.start_ttls(&[ttl_s])?;
+            checks.put(ctx, cf, KvPair { key, value }, ttl_s, now_ms)
+        })
     }
 
     /// Atomically sets several keys in one region. If a key appears twice, the last value wins.
@@ -440,9 +449,7 @@ impl Storage {
         pairs: Vec<KvPair>,
         ttls: &[u64],
     ) -> Proposal<()> {
-        let now_ms = self.inner.now_ms();
-        self.inner.note_ttls(ttls, now_ms);
-        self.write(|checks| checks.batch_put(ctx, cf, pairs, ttls, now_ms))
+        self.write(|checks| checks.batch_put(ctx, cf, pairs, ttls, self.inner.start_ttls(ttls)?))
     }
 
     /// Deletes `key`. Succeeds even if the key does not exist.
@@ -486,13 +493,13 @@ impl Storage {
         new: Option<Bytes>,
         ttl_s: u64,
     ) -> Proposal<Swapped> {
-        let now_ms = self.inner.now_ms();
-        self.inner.note_ttls(&[ttl_s], now_ms);
-        let routed =
-            match self.inner.checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms) {
-                Ok(routed) => routed,
-                Err(error) => return Proposal::rejected(error),
-            };
+        let checked = self.inner.start_ttls(&[ttl_s]).and_then(|now_ms| {
+            self.inner.checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms)
+        });
+        let routed = match checked {
+            Ok(routed) => routed,
+            Err(error) => return Proposal::rejected(error),
+        };
         let Command::CompareAndSwap(swap) = &routed.command else {
             return self.write_checked(routed);
         };
@@ -561,6 +568,21 @@ impl Inner {
 
     pub(super) fn checks(&self) -> &Checks {
         &self.checks
+    }
+
+    /// Returns the time at which the TTLs of a write start. Fails if the write has a TTL, and the
+    /// time is in dispute.
+    fn start_ttls(&self, ttls_s: &[u64]) -> Result<u64> {
+        if let Some(clock) = self.cluster_clock.get()
+            && self.ident.api.has_ttl()
+            && ttls_s.iter().any(|ttl_s| *ttl_s != 0)
+        {
+            clock.check_accurate()?;
+        }
+
+        let now_ms = self.now_ms();
+        self.note_ttls(ttls_s, now_ms);
+        Ok(now_ms)
     }
 
     /// Records the expiry times of a write, for [`Storage::has_expired_keys`].
@@ -702,10 +724,14 @@ impl Inner {
         &self.executor
     }
 
-    /// Returns the wall clock time in Unix milliseconds. In API modes without TTLs, returns 0
-    /// without reading the clock.
+    /// Returns the time by which keys expire, in Unix milliseconds. In API modes without TTLs,
+    /// returns 0 without reading a clock.
     pub(super) fn now_ms(&self) -> u64 {
-        if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
+        match self.cluster_clock.get() {
+            _ if !self.ident.api.has_ttl() => 0,
+            Some(clock) => clock.now_ms(),
+            None => self.replicated.clock.wall_ms(),
+        }
     }
 }
 

@@ -1,15 +1,22 @@
-//! Rejects timestamps that the TSO cannot have allocated yet.
+//! Rejects timestamps that the TSO has not reached.
 //!
-//! `max_ts` never decreases, and async commit and 1PC transactions commit above it. A single read
-//! far in the future would therefore permanently push the commit timestamps of those transactions
-//! into the future. To prevent this, the store tracks an upper limit on the timestamps that the TSO
-//! may have allocated. When a request's timestamp exceeds the limit, the store fetches a new TSO
-//! timestamp and checks again.
+//! `max_ts` never decreases, and async commit and 1PC transactions commit above it. After a single
+//! read in the future, those commits would be invisible to new transactions. A status check from the
+//! future would expire live locks.
+//!
+//! The store cannot ask the TSO about every request. It accepts a timestamp up to the last one that
+//! it has fetched, plus the time that has passed since. For any later timestamp it fetches a new
+//! one, and checks again. A timestamp that a client has computed from its own clock has the logical
+//! part 0, which the TSO never allocates. The store never relies on its estimate for those.
+//!
+//! All comparisons are in milliseconds, because commit timestamps that stores choose may be a few
+//! logical ticks above the last allocated one.
 //!
 //! The store also accepts no timestamp above the bound that it would report after a crash
 //! (`seen.rs`). That bound falls behind while the cluster is idle or the scheduler is unavailable.
 
 use std::{
+    ops::Range,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
@@ -19,25 +26,75 @@ use txn::KeyError;
 use types::{
     RegionError, TimeStamp, limits,
     marks::{mutant, sometimes},
+    sync::Mutex,
     timestamp::LOGICAL_BITS,
 };
 
-use super::Storage;
-use crate::Result;
+use super::{Storage, clock_offset::ClockOffset, executor::TimestampOracle};
+use crate::{Error, Result};
+
+/// How long the store estimates the TSO's time without a new timestamp. A store with clients fetches
+/// one every second.
+const ESTIMATE_TTL: Duration = Duration::from_secs(60);
+
+/// How far a timestamp may exceed the estimate, because the TSO rounds its time to milliseconds.
+const ESTIMATE_SLACK_MS: u64 = 1;
+
+/// A timestamp that is ahead by at most this much gets a retryable error. The TSO may be this far
+/// behind a correct clock.
+const RETRYABLE_AHEAD_MAX: Duration = Duration::from_secs(1);
+
+/// How long requests rely on the outage limit after a failed fetch, instead of waiting for another.
+const OUTAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Tracks the upper limit for acceptable request timestamps.
 #[derive(Debug, Default)]
 pub(super) struct TsLimit {
-    /// The highest acceptable timestamp, or zero before the first TSO response.
-    limit: AtomicU64,
-    /// The highest request timestamp accepted so far.
+    /// The highest timestamp that was accepted from a request or received from the TSO.
     latest: AtomicU64,
-    /// The time of the last TSO response, in milliseconds on the monotonic clock.
-    last_tso_ms: AtomicU64,
+    fetches: Mutex<Fetches>,
     /// The upper bound on seen timestamps that the store would report after a crash. It is derived
     /// from the last persisted timestamp, and is zero if no timestamp was ever persisted.
     persisted_bound: AtomicU64,
     pub(super) is_disk_slow: AtomicBool,
+}
+
+/// What the store has learned from its requests to the TSO. All times are monotonic.
+#[derive(Debug, Default)]
+struct Fetches {
+    /// The highest timestamp received, or zero.
+    highest: TimeStamp,
+    /// The offset of the TSO's time, and when it was last corrected.
+    offset: Option<(ClockOffset, Duration)>,
+    /// The number of fetches that have started.
+    started: u64,
+    /// The number of the latest fetch that has ended.
+    ended: u64,
+    /// When and why that fetch has failed, if it has.
+    failure: Option<(Duration, String)>,
+}
+
+impl Fetches {
+    /// Returns whether the TSO has reached `ts`, provided that it has kept its pace.
+    fn covers(&self, ts: TimeStamp, now: Duration) -> bool {
+        let is_estimated = |(offset, corrected_at): (ClockOffset, Duration)| {
+            now <= corrected_at + ESTIMATE_TTL
+                && ts.physical_ms() <= offset.time_ms(now) + ESTIMATE_SLACK_MS
+        };
+        ts.physical_ms() <= self.highest.physical_ms()
+            || (may_be_allocated(ts) && self.offset.is_some_and(is_estimated))
+    }
+
+    /// Returns whether an unreachable TSO may have allocated `ts`. Its time may run 10% fast, skip a
+    /// window in each failover, and follow a step of the wall clocks.
+    fn covers_in_outage(&self, ts: TimeStamp, clock: &dyn Clock) -> bool {
+        let now = clock.monotonic();
+        let estimate_ms = self.offset.map_or(0, |(offset, corrected_at)| {
+            offset.time_ms(now + now.saturating_sub(corrected_at) / 10)
+        });
+        let limit_ms = estimate_ms.max(clock.wall_ms()) + millis(2 * limits::TSO_WINDOW);
+        may_be_allocated(ts) && ts.physical_ms() <= limit_ms
+    }
 }
 
 impl TsLimit {
@@ -61,52 +118,89 @@ impl TsLimit {
     /// persisted, or the store could report too low a bound after a crash.
     fn needs_persisting(&self, now: TimeStamp) -> bool {
         let persisted_bound = self.persisted_bound.load(Ordering::Relaxed);
-        persisted_bound != 0 && now.0.saturating_add(AHEAD_MAX / 2) > persisted_bound
+        persisted_bound != 0 && now.0.saturating_add(PERSIST_MARGIN) > persisted_bound
     }
 
-    /// Updates the limit from `now`, a timestamp just received from the TSO. The limit is set
-    /// slightly above `now`, to admit the timestamps that the TSO will allocate next. Returns the
-    /// new limit.
-    fn observe(&self, now: TimeStamp, clock: &dyn Clock) -> TimeStamp {
-        self.last_tso_ms.store(millis(clock.monotonic()), Ordering::Relaxed);
-        let limit = ahead_of(now);
-        TimeStamp(self.limit.fetch_max(limit.0, Ordering::Relaxed)).max(limit)
+    /// Numbers a fetch that is about to start.
+    fn start_fetch(&self) -> u64 {
+        let mut fetches = self.fetches.lock();
+        fetches.started += 1;
+        fetches.started
     }
 
-    fn accepts(&self, ts: TimeStamp) -> bool {
-        let accepts = ts.0 <= self.limit.load(Ordering::Relaxed);
+    /// Records the `result` of the fetch with this `number`.
+    fn end_fetch(
+        &self,
+        number: u64,
+        result: &Result<TimeStamp, String>,
+        round_trip: &Range<Duration>,
+    ) {
+        let mut fetches = self.fetches.lock();
+        if number > fetches.ended {
+            fetches.ended = number;
+            fetches.failure = result.as_ref().err().map(|reason| (round_trip.end, reason.clone()));
+        }
+
+        let Ok(ts) = *result else { return };
+        let time_ms = ts.physical_ms();
+        let offset = match fetches.offset {
+            Some((offset, _)) => offset.corrected(time_ms, round_trip),
+            None => ClockOffset::new(time_ms, round_trip.end),
+        };
+        fetches.offset = Some((offset, round_trip.end));
+        fetches.highest = fetches.highest.max(ts);
+        self.record_accepted(ts);
+    }
+
+    /// Returns whether `ts` is acceptable without a new fetch.
+    fn accepts(&self, ts: TimeStamp, clock: &dyn Clock) -> bool {
+        if ts == TimeStamp::MAX {
+            return true;
+        }
+
+        let accepts = ts.physical_ms() <= self.latest().physical_ms() || {
+            let now = clock.monotonic();
+            let fetches = self.fetches.lock();
+            let is_outage = fetches.failure.as_ref().is_some_and(|(at, _)| now <= *at + OUTAGE_TTL);
+            fetches.covers(ts, now) || (is_outage && fetches.covers_in_outage(ts, clock))
+        };
         if accepts {
             self.record_accepted(ts);
         }
-        accepts || ts == TimeStamp::MAX
+        accepts
+    }
+
+    /// Returns the error for `ts`, which a fetch has just failed to confirm.
+    fn reject(&self, ts: TimeStamp) -> Result<KeyError> {
+        let fetches = self.fetches.lock();
+        if let Some((_, reason)) = &fetches.failure {
+            return Err(tso_unavailable(reason));
+        }
+
+        let limit = fetches.highest;
+        let error = KeyError::InTheFuture { ts, limit };
+        let ahead = Duration::from_millis(ts.physical_ms().saturating_sub(limit.physical_ms()));
+        if ahead > RETRYABLE_AHEAD_MAX {
+            return Ok(error);
+        }
+        Err(RegionError::ServerIsBusy { reason: error.to_string(), retry_after: ahead }.into())
     }
 
     /// Returns the highest timestamp received from the TSO, or zero if there is none.
     pub(super) fn last_tso(&self) -> TimeStamp {
-        TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD_MAX))
+        self.fetches.lock().highest
     }
 
-    /// Estimates the current TSO timestamp without contacting the scheduler. The estimate is never
-    /// below the wall clock, which may have jumped forward since the last TSO response.
-    fn estimate(&self, clock: &dyn Clock) -> TimeStamp {
-        let by_clock = TimeStamp::compose(clock.wall_ms(), 0);
-        by_clock.max(self.extrapolated(clock))
-    }
-
-    /// Returns the last TSO timestamp plus the time elapsed since it was received. Returns zero
-    /// before the first TSO response.
+    /// Estimates the TSO's time. Returns zero before the first TSO response.
     fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
-        let last_tso_ms = self.last_tso_ms.load(Ordering::Relaxed);
-        let elapsed_ms = millis(clock.monotonic()).saturating_sub(last_tso_ms);
-        match self.last_tso() {
-            TimeStamp::ZERO => TimeStamp::ZERO,
-            last_tso => TimeStamp::compose(last_tso.physical_ms() + elapsed_ms, 0),
-        }
+        let now = clock.monotonic();
+        let time_ms = self.fetches.lock().offset.map_or(0, |(offset, _)| offset.time_ms(now));
+        TimeStamp::compose(time_ms, 0)
     }
 
     /// Returns the highest timestamp that was accepted from a request or received from the TSO.
     pub(super) fn latest(&self) -> TimeStamp {
-        self.last_tso().max(TimeStamp(self.latest.load(Ordering::Relaxed)))
+        TimeStamp(self.latest.load(Ordering::Relaxed))
     }
 
     fn record_accepted(&self, ts: TimeStamp) {
@@ -118,14 +212,34 @@ impl TsLimit {
 }
 
 impl Storage {
-    /// Updates the limit from `now`, a timestamp just received from the TSO, and returns the new
-    /// limit. If `now` is near or above the persisted bound, first persists `now`, so that it is
-    /// durable before any read or commit can use it.
+    /// Fetches a timestamp, and updates the limit. The inner error is the reason why the TSO is
+    /// unavailable.
     ///
     /// # Errors
     ///
     /// Returns an error if the engine fails.
-    pub(super) async fn observe_tso(&self, now: TimeStamp) -> Result<TimeStamp> {
+    pub(super) async fn fetch_timestamp(
+        &self,
+        timestamps: &dyn TimestampOracle,
+    ) -> Result<Result<TimeStamp, String>> {
+        let limit = &self.inner().executor().ts_limit;
+        let clock = &self.inner().replicated().clock;
+
+        let number = limit.start_fetch();
+        let sent_at = clock.monotonic();
+        let result = timestamps.timestamp().await;
+        let round_trip = sent_at..clock.monotonic();
+
+        if let Ok(now) = result {
+            self.persist_if_needed(now).await?;
+        }
+        limit.end_fetch(number, &result, &round_trip);
+        Ok(result)
+    }
+
+    /// Persists the TSO timestamp `now` if it is near or above the persisted bound, so that it is
+    /// durable before any read or commit can use it.
+    async fn persist_if_needed(&self, now: TimeStamp) -> Result<()> {
         let executor = self.inner().executor();
         let limit = &executor.ts_limit;
         if limit.needs_persisting(now) {
@@ -140,7 +254,7 @@ impl Storage {
                 }
             }
         }
-        Ok(limit.observe(now, &*self.inner().replicated().clock))
+        Ok(())
     }
 
     /// Estimates the current time on a client's clock, given the timestamp `request_ts` from its
@@ -158,41 +272,48 @@ impl Storage {
         }
     }
 
-    /// Rejects `ts` if the TSO cannot have allocated it yet. `TimeStamp::MAX` always passes,
-    /// because it means "read the latest version" and does not raise `max_ts`.
+    /// Rejects `ts` if the TSO has not reached it. `TimeStamp::MAX` always passes, because it means
+    /// "read the latest version" and does not raise `max_ts`.
     ///
     /// # Errors
     ///
     /// Returns the inner error `InTheFuture` if `ts` is ahead of the TSO. Returns the outer error
-    /// `ServerIsBusy` if the scheduler is unavailable and `ts` is ahead of the local estimate.
-    pub(super) async fn check_allocated(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
+    /// `ServerIsBusy` if it is only slightly ahead, or if the store cannot tell without the scheduler.
+    pub async fn check_allocated(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
         let executor = self.inner().executor();
         let Some(timestamps) = &executor.timestamps else { return Ok(Ok(())) };
-        if executor.ts_limit.accepts(ts) && !self.must_raise_bound(ts) {
+        let clock = &*self.inner().replicated().clock;
+        if executor.ts_limit.accepts(ts, clock) && !self.must_raise_bound(ts) {
             return Ok(Ok(()));
         }
+        Box::pin(self.check_with_tso(&**timestamps, ts)).await
+    }
 
-        // The limit or the bound may be out of date, so fetch a timestamp and check again.
+    /// Updates the limit and the bound, and checks `ts` again. Concurrent requests share a fetch.
+    async fn check_with_tso(
+        &self,
+        timestamps: &dyn TimestampOracle,
+        ts: TimeStamp,
+    ) -> Result<Result<(), KeyError>> {
+        let executor = self.inner().executor();
+        let limit = &executor.ts_limit;
         let clock = &*self.inner().replicated().clock;
-        match Wait::Scheduler.on(timestamps.timestamp()).await {
-            Ok(now) => {
-                let limit = Box::pin(self.observe_tso(now)).await?;
-                if !executor.ts_limit.accepts(ts) {
-                    return Ok(Err(KeyError::InTheFuture { ts, limit }));
-                }
-            }
-            Err(reason) => {
-                // The scheduler is unavailable, so fall back to the local estimate.
-                if ts > ahead_of(executor.ts_limit.estimate(clock)) {
-                    let reason = format!("failed to get a timestamp from the scheduler: {reason}");
-                    let retry_after = limits::RETRY_STOPPED_AFTER;
-                    return Err(RegionError::ServerIsBusy { reason, retry_after }.into());
-                }
-            }
-        }
 
+        // A fetch that is already in flight may return a timestamp from before `ts` was allocated.
+        let earlier_fetches = limit.fetches.lock().started;
+        let permit = executor.acquire_fetch_permit().await;
+        let is_current = limit.fetches.lock().ended > earlier_fetches;
+        if !is_current && (!limit.accepts(ts, clock) || self.must_raise_bound(ts)) {
+            // The limit records a failure.
+            let _ = Wait::Scheduler.on(Box::pin(self.fetch_timestamp(timestamps))).await?;
+        }
+        drop(permit);
+
+        if !limit.accepts(ts, clock) && !mutant!("txn_future_timestamp_is_accepted") {
+            return limit.reject(ts).map(Err);
+        }
         if self.must_raise_bound(ts) {
-            Box::pin(self.raise_bound(ts)).await?;
+            self.raise_bound(ts).await?;
         }
         Ok(Ok(()))
     }
@@ -222,15 +343,22 @@ impl Storage {
     }
 }
 
-/// How far a request timestamp may be ahead of the last TSO timestamp.
-const AHEAD_MAX: u64 = (limits::TS_AHEAD_MAX.as_secs() * 1000) << LOGICAL_BITS;
+/// How close a TSO timestamp may get to the persisted bound before the store persists it.
+const PERSIST_MARGIN: u64 = 30_000 << LOGICAL_BITS;
+
+/// Returns the error for a request that needs the TSO, which is unavailable for `reason`.
+pub(super) fn tso_unavailable(reason: &str) -> Error {
+    let reason = format!("failed to get a timestamp from the scheduler: {reason}");
+    RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }.into()
+}
+
+/// Returns false for a timestamp that was computed from a clock.
+fn may_be_allocated(ts: TimeStamp) -> bool {
+    ts.logical() != 0
+}
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn ahead_of(now: TimeStamp) -> TimeStamp {
-    TimeStamp(now.0.saturating_add(AHEAD_MAX).min(u64::MAX - 1))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ mod failing_disk;
 mod faults;
 mod feed;
 mod flashback;
+mod future_timestamps;
 mod golden;
 mod memory_locks;
 mod merge;

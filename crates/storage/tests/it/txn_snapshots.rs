@@ -149,13 +149,14 @@ fn read_timestamp_after_idle_period_survives_crash() {
             store.release_and_wait(store.storage.txn_raise_max_ts(&all, ts)).unwrap().unwrap();
         };
 
-        // The store then accepts timestamps up to 1075 s, but its bound is 1060 s.
+        // The store's bound is 1060 s.
         store.storage.persist_seen(at(1000)).unwrap();
         tso.0.store(at(1015).0, Ordering::Relaxed);
         read(at(1015));
 
         tso.0.store(at(tso_at_read).0, Ordering::Relaxed);
-        read(at(1070));
+        store.clock.advance(std::time::Duration::from_secs(55));
+        read(TimeStamp(at(1070).0 + 1));
 
         let disk = store.disk.clone();
         let clock = store.clock.clone();
@@ -163,7 +164,10 @@ fn read_timestamp_after_idle_period_survives_crash() {
         drop(store);
 
         let seen = Store::open(Arc::new(crashed), disk, clock, options()).storage.seen().unwrap();
-        assert_eq!((seen.timestamp, seen.timestamp_bound), (at(persisted), at(bound)));
+        assert_eq!(
+            (seen.timestamp, seen.timestamp_bound.physical_ms()),
+            (at(persisted), 1000 * bound)
+        );
     }
 }
 

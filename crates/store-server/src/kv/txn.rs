@@ -86,9 +86,6 @@ const STEPS_INLINE: usize = limits::READ_STEPS_INLINE as usize;
 
 impl KvService {
     pub(crate) async fn kv_get(&self, mut request: GetRequest) -> GetResponse {
-        if let Err(error) = self.check_issued(TimeStamp(request.version)).await {
-            return GetResponse::from_key_error(error);
-        }
         if request.need_commit_ts {
             clear_committed_locks(&mut request.context);
         }
@@ -272,10 +269,6 @@ impl KvService {
         + Sync
         + 'static,
     ) -> Result<(Result<T, KeyError>, Reservation), storage::Error> {
-        if let Err(error) = self.check_issued(TimeStamp(version)).await {
-            return Ok((Err(error), self.reads().memory().empty_reservation()));
-        }
-
         let route = convert::context(context.as_ref());
         let steps = match target {
             ReadTarget::Keys(keys) => GET_STEPS * keys.len(),
@@ -299,7 +292,7 @@ impl KvService {
             // If the read must queue for the read pool, drop the view now and take a new one under
             // the leader lease later. A snapshot held while waiting would keep all concurrent
             // writes in memory. A view that required a ReadIndex cannot be retaken, so it is kept.
-            let mut retained_view = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
+            let mut retained_view = (keep_view || steps <= STEPS_INLINE).then_some(view);
 
             let context = Arc::clone(&context);
             let read = Arc::clone(&read);
@@ -588,9 +581,6 @@ impl KvService {
             return PessimisticLockResponse::from_key_error(error);
         }
         if let Some(limits) = self.limits() {
-            if let Err(error) = self.check_issued(command.for_update_ts).await {
-                return PessimisticLockResponse::from_key_error(error);
-            }
             let admitted = self.admit_locks(limits, &context, command.start_ts, command.keys());
             if let Err(failure) = Box::pin(admitted).await {
                 return failure.into_response();
@@ -773,9 +763,6 @@ impl KvService {
         let version = TimeStamp(request.max_version);
         let range = KeyRange { start: request.start_key, end: request.end_key };
 
-        if let Err(error) = self.check_issued(version).await {
-            return ScanLockResponse::from_key_error(error);
-        }
         match self.storage().txn_raise_max_ts(&range, version).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return ScanLockResponse::from_key_error(error),
@@ -803,13 +790,6 @@ impl KvService {
         command: C,
         fill: impl FnOnce(C::Response, &mut A),
     ) -> A {
-        if self.limits().is_some()
-            && let Some(ts) = command.raises_max_ts()
-            && let Err(error) = self.check_issued(ts).await
-        {
-            return A::from_key_error(error);
-        }
-
         let write = pin!(self.storage().txn_write(context, command));
         into_response(self.await_split_reports(write).await, fill)
     }

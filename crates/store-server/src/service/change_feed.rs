@@ -141,8 +141,12 @@ async fn wait_for_change(mut wait: ChangeWait) -> Option<Checked> {
 }
 
 async fn take_view(kv: &KvService, key_mode: KeyMode, poll: &Poll) -> Result<ChangeView, Error> {
+    // A watch waits while a standby is closed, and then continues from its cursor.
+    if key_mode == KeyMode::Txn {
+        kv.fence().admit_read(TimeStamp::MAX)?;
+    }
     if poll.is_fresh {
-        let issued = kv.check_issued(poll.until_max).await;
+        let issued = kv.storage().check_allocated(poll.until_max).await?;
         issued.map_err(|error| Error::InvalidRequest(error.to_string()))?;
     }
     kv.storage().change_view(key_mode, poll).await

@@ -42,6 +42,11 @@ impl Command for Cleanup {
         super::highest_ts(&[self.start_ts])
     }
 
+    /// A `current_ts` from the future would expire a live lock.
+    fn latest_ts(&self) -> Option<TimeStamp> {
+        super::highest_ts(&[self.start_ts, self.current_ts])
+    }
+
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<Option<TimeStamp>>> {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();

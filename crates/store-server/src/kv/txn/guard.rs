@@ -20,7 +20,6 @@ use std::{
     collections::{BTreeMap, HashSet},
     hash::{BuildHasher, RandomState},
     sync::Arc,
-    time::Duration,
 };
 
 use engine::Snapshot;
@@ -32,7 +31,6 @@ use rpc::{
     auth::{KeyScope, Limits, Primary},
     convert::context,
 };
-use runtime::wait::Wait;
 use storage::TimestampOracle;
 use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
@@ -51,14 +49,6 @@ use super::{
 };
 use crate::kv::{GET_STEPS, KvService};
 
-/// The store estimates the current time from the last timestamp that it fetched from the scheduler.
-/// The estimate advances by at most this duration.
-const EXTRAPOLATE_FOR: Duration = Duration::from_secs(1);
-
-/// How far a request's timestamp may exceed the estimated time before the store fetches a new
-/// timestamp. The slack allows for the latency of the last fetch.
-const ESTIMATE_SLACK: Duration = Duration::from_millis(20);
-
 /// The remaining TTL to report for a lock that has disappeared or cannot be found. The client
 /// retries its request after this delay.
 const RETRY_AFTER_MS: u64 = 20;
@@ -69,8 +59,6 @@ const CREATED_LOCKS_MAX: usize = 1 << 17;
 /// Verification state that all requests to a store share.
 #[derive(Debug, Default)]
 pub(crate) struct GuardState {
-    /// The last timestamp fetched from the scheduler, and the monotonic time of its arrival.
-    fetched: Mutex<(TimeStamp, Duration)>,
     created: Mutex<CreatedLocks>,
     hasher: RandomState,
 }
@@ -124,34 +112,8 @@ struct Verified {
 }
 
 impl KvService {
-    /// Rejects a restricted caller's timestamp if the scheduler has not issued that timestamp yet.
-    ///
-    /// A read raises `max_ts`, and async-commit and 1PC transactions commit above `max_ts`. After a
-    /// read at a future timestamp, other clients' commits would therefore be invisible until that
-    /// timestamp is reached.
-    pub(crate) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
-        if self.limits().is_none() || ts == TimeStamp::MAX {
-            return Ok(());
-        }
-        let (fetched, fetched_at) = *self.guard().fetched.lock();
-        let ahead =
-            self.latency().now().saturating_sub(fetched_at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
-        if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
-            return Ok(());
-        }
-        match Wait::Scheduler.on(Box::pin(self.scheduler_time())).await {
-            Ok(limit) if ts > limit => Err(KeyError::InTheFuture { ts, limit }),
-            // Allow the read if the scheduler is unavailable. The storage layer still applies its
-            // looser timestamp limit to all callers.
-            Ok(_) | Err(_) => Ok(()),
-        }
-    }
-
     pub(crate) async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
-        let now = self.scheduler().timestamp().await.map_err(Failure::busy)?;
-        let mut fetched = self.guard().fetched.lock();
-        *fetched = (*fetched).max((now, self.latency().now()));
-        Ok(now)
+        self.scheduler().timestamp().await.map_err(Failure::busy)
     }
 
     /// Authorizes a prewrite or pessimistic lock request. Fails if the request would modify an
@@ -484,8 +446,8 @@ impl KvService {
         }
         let reader_ts = TimeStamp(request.caller_start_ts);
         let scheduler_time = self.scheduler_time().await?;
-        self.check_issued(start_ts).await?;
-        self.check_issued(reader_ts).await?;
+        self.storage().check_allocated(start_ts).await??;
+        self.storage().check_allocated(reader_ts).await??;
         let now = scheduler_time.min(TimeStamp(request.current_ts));
         let retry = || retry_soon(request, now);
         let is_accessible = |lock: &LockInfo| self.may_access(&lock.key);
