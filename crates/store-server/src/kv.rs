@@ -82,6 +82,8 @@ pub(crate) struct KvService {
     fence: Arc<WriteFence>,
     /// The caller's access limits, or `None` if the caller may write every key.
     limits: Option<Limits>,
+    /// Whether the requests come from the TinyKV course's service.
+    is_course: bool,
 }
 
 /// The [`KvService`] to use for one unary call. The service is only cloned if the caller has access
@@ -132,6 +134,7 @@ impl KvService {
             guard: Arc::default(),
             fence: Arc::default(),
             limits: None,
+            is_course: false,
         }
     }
 
@@ -144,6 +147,11 @@ impl KvService {
     /// Sets the write fence, which the service's callers must pass each request through.
     pub(crate) fn with_fence(self, fence: Arc<WriteFence>) -> KvService {
         KvService { fence, ..self }
+    }
+
+    /// Adapts the service to the clients of the TinyKV course.
+    pub(crate) fn for_course(self) -> KvService {
+        KvService { is_course: true, ..self }
     }
 
     pub(crate) fn fence(&self) -> &WriteFence {
@@ -258,7 +266,10 @@ impl KvService {
     }
 
     pub(crate) async fn raw_get(&self, request: RawGetRequest) -> RawGetResponse {
-        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+        // client-java probes stores with a get of the empty key, also in a transactional session.
+        if let Err(error) = self.check_key_mode(request.context.as_ref())
+            && !request.key.is_empty()
+        {
             return RawGetResponse::failed(&error);
         }
 
@@ -358,10 +369,14 @@ impl KvService {
         write_response(self.await_split_reports(pin!(self.delete_raw_range(request))).await)
     }
 
-    /// Rejects a raw read of transactional data if the client asks for that. TiKV serves such reads,
-    /// and the course's tests depend on them.
+    /// Rejects a raw read of transactional data, which would miss every key and return MVCC records.
+    /// The course's tests and tinykv's bulk tools want those records.
     fn check_key_mode(&self, context: Option<&kvrpcpb::Context>) -> Result<(), Error> {
-        let is_checked = context.is_some_and(|context| context.tinykv_checks_key_mode);
+        let is_checked = match context {
+            Some(context) if context.tinykv_checks_key_mode => true,
+            Some(context) if context.tinykv_timeout_ms > 0 => false,
+            _ => !self.is_course,
+        };
         if is_checked
             && self.storage.ident().api == ApiMode::V1
             && self.storage.key_mode() == Some(KeyMode::Txn)
@@ -401,6 +416,10 @@ impl KvService {
         &self,
         request: RawBatchScanRequest,
     ) -> RawBatchScanResponse {
+        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+            return RawBatchScanResponse::failed(&error);
+        }
+
         let context = context(request.context.as_ref());
         let timeout = client_timeout(request.context.as_ref());
         let steps = request.ranges.len();

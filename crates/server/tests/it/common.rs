@@ -59,6 +59,8 @@ pub(crate) fn cluster_with(
 
 fn in_memory(api: ApiMode) -> Config {
     let mut config = Config::default();
+    // Many tests choose small timestamps, which any round of GC would pass.
+    config.gc.life_time = Duration::ZERO;
     config.scheduler.addr = "127.0.0.1:0".to_owned();
     config.server.addr = "127.0.0.1:0".to_owned();
     config.server.status_addr = "127.0.0.1:0".to_owned();
@@ -96,7 +98,9 @@ async fn is_serving(
         };
         covered = region.end_key.is_empty();
 
-        let context = wire::context(&region, Some(peer));
+        let mut context = wire::context(&region, Some(peer));
+        // As for tinykv's own tools, the store then serves raw reads of transactional data.
+        context.tinykv_timeout_ms = 60_000;
         let key = key::successor(&region.start_key);
         let get = wire::raw_get(Some(context), key);
         let response = tikv.raw_get(get).await.expect("RawGet should succeed").into_inner();

@@ -316,7 +316,98 @@ async fn rejects_unknown_checksum_algorithm() {
         ..Default::default()
     };
     let response = tikv(&server).await.raw_checksum(request).await.unwrap().into_inner();
-    assert!(response.error.contains("algorithm 5"), "{}", response.error);
+    assert!(final_error(response.region_error).contains("algorithm 5"));
+}
+
+/// Returns the message of a region error that TiKV's clients report without a retry.
+#[track_caller]
+fn final_error(error: Option<Box<proto::errorpb::Error>>) -> String {
+    let error = error.expect("clients would take the response for a success");
+    assert!(error.raft_entry_too_large.is_some() && error.stale_command.is_none(), "{error:?}");
+    error.message
+}
+
+#[tokio::test]
+async fn raw_reads_of_transactional_data_fail_in_fields_that_clients_read() {
+    let server = cluster(ApiMode::V1).await;
+    let mut txn = crate::common::txn_at(&server, b"a").await;
+    txn.put(10, 11, &["a"], "1").await;
+    let wire::Txn { mut client, context: route } = txn;
+    let context = || Some(route.clone());
+
+    let scan =
+        RawScanRequest { context: context(), limit: 9, cf: "write".into(), ..Default::default() };
+    let keys = vec!["a".into()];
+    let batch_get = kvrpcpb::RawBatchGetRequest { context: context(), keys, ..Default::default() };
+    let batch_scan = kvrpcpb::RawBatchScanRequest { context: context(), ..Default::default() };
+    let checksum = kvrpcpb::RawChecksumRequest { context: context(), ..Default::default() };
+    for message in [
+        client.raw_get(get(&route, "a")).await.unwrap().into_inner().error,
+        client.raw_scan(scan.clone()).await.unwrap_err().message().to_owned(),
+        final_error(client.raw_batch_get(batch_get).await.unwrap().into_inner().region_error),
+        final_error(client.raw_batch_scan(batch_scan).await.unwrap().into_inner().region_error),
+        final_error(client.raw_checksum(checksum).await.unwrap().into_inner().region_error),
+    ] {
+        assert!(message.contains("TK4101"), "{message}");
+    }
+
+    // client-java's probe, the course's clients and tinykv's bulk tools are still served.
+    assert!(client.raw_get(get(&route, "")).await.unwrap().into_inner().not_found);
+    let mut course = TinyKvClient::new(dial(server.ready().store()).await);
+    assert!(course.raw_get(get(&route, "a")).await.unwrap().into_inner().not_found);
+    let context = Some(kvrpcpb::Context { tinykv_timeout_ms: 60_000, ..route.clone() });
+    let records = client.raw_scan(RawScanRequest { context, ..scan }).await.unwrap().into_inner();
+    assert!(matches!(&records.kvs[..], [record] if record.error.is_none()), "{records:?}");
+}
+
+#[tokio::test]
+async fn oversized_raw_read_is_not_taken_for_an_empty_one() {
+    let server = cluster_with(ApiMode::V1, |config| {
+        config.server.end_point_memory_quota = ByteSize::mib(1);
+    })
+    .await;
+    let context = Some(context(&server, b"").await);
+    let mut client = tikv(&server).await;
+    let keys: Vec<Bytes> = (1..=12).map(|key| vec![key].into()).collect();
+    for key in &keys {
+        let put = wire::raw_put(context.clone(), key.clone(), vec![b'v'; 100 << 10].into());
+        assert_eq!(client.raw_put(put).await.unwrap().into_inner().error, "");
+    }
+
+    let scan = RawScanRequest { context: context.clone(), limit: 12, ..Default::default() };
+    let batch = tokio_stream::iter([wire::batch(1, Command::RawScan(scan))]);
+    let mut responses = client.batch_commands(batch).await.unwrap().into_inner();
+    let mut response = responses.message().with_deadline().await.unwrap().unwrap();
+    let Some(Reply::RawScan(scanned)) = response.responses.remove(0).cmd else {
+        panic!("a scan should get the response of a scan");
+    };
+    assert!(final_error(scanned.region_error).contains("TK4108"));
+
+    let get = kvrpcpb::RawBatchGetRequest { context, keys, ..Default::default() };
+    let got = client.raw_batch_get(get).await.unwrap().into_inner();
+    assert!(final_error(got.region_error).contains("TK4108"));
+}
+
+#[tokio::test]
+async fn failed_secondary_check_and_split_are_not_taken_for_a_success() {
+    let server = cluster(ApiMode::V1).await;
+    let wire::Txn { mut client, context } = crate::common::txn_at(&server, b"a").await;
+
+    let check = kvrpcpb::CheckSecondaryLocksRequest {
+        context: Some(context.clone()),
+        keys: vec!["a".into()],
+        start_version: u64::MAX - 1,
+    };
+    let checked = client.kv_check_secondary_locks(check).await.unwrap().into_inner();
+    assert!(final_error(checked.region_error).contains("in the future"));
+
+    let split = kvrpcpb::SplitRegionRequest {
+        context: Some(context),
+        split_keys: vec![vec![b'k'; 1 << 16].into()],
+        ..Default::default()
+    };
+    let split = client.split_region(split).await.unwrap().into_inner();
+    assert!(final_error(split.region_error).contains("too large"));
 }
 
 /// A stream message: either a valid batch or arbitrary bytes.

@@ -51,7 +51,11 @@ pub(crate) struct Call {
     route: Option<RequestContext>,
     pub(super) sample: Option<Sample>,
     needs_leader: bool,
+    /// Whether the caller reads every error field. TiKV's clients do not.
+    reads_all_errors: bool,
     standby_token: Option<u64>,
+    /// The size of a transactional value that the caller may not write.
+    oversized_value: Option<usize>,
     /// Whether the request has had a long wait for its connection's thread.
     pub(crate) is_backlogged: bool,
     pub(crate) lane: Lane,
@@ -93,7 +97,9 @@ impl Call {
             route,
             sample: None,
             needs_leader: !is_replica_read,
+            reads_all_errors: work.caller == Caller::Native,
             standby_token,
+            oversized_value: oversized_value(keys, context),
             is_backlogged: false,
             lane,
             work,
@@ -214,11 +220,23 @@ impl KvService {
             }
             response
         });
-        self.latency().timed(call, response).await
+        let mut response = self.latency().timed(call, response).await;
+        if !call.reads_all_errors && !self.is_course {
+            response.expose_error();
+        }
+        response
     }
 
     /// Admits a write. A read queues later, and only if it needs the read pool or the disk.
     async fn admit(&self, call: &Call, work: &Work) -> Result<(Option<Ticket>, FenceGuard), Error> {
+        if let Some(size) = call.oversized_value {
+            return Err(Error::ValueTooLarge { size });
+        }
+        let is_txn_read = call.lane != Lane::Write && work.start_ts != TimeStamp::ZERO;
+        if is_txn_read && call.standby_token.is_none() {
+            self.fence().admit_read(work.start_ts)?;
+        }
+
         // The handler only redirects a misrouted request, so it needs no place in the queue.
         let admission = self.reads().admission();
         let is_busy = call.is_backlogged || admission.is_active();
@@ -263,6 +281,19 @@ impl KvService {
         })??;
         call.needs_leader.then_some(leader.id)
     }
+}
+
+/// Returns the size of a transactional value above the limit. tinykv's restore, copy and standby are
+/// exempt, because earlier releases have stored values up to the size of a Raft entry.
+fn oversized_value(keys: Keys<'_>, context: Option<&Context>) -> Option<usize> {
+    let mutations = match keys {
+        Keys::Prewrite(request) => &request.mutations[..],
+        Keys::Mutations(mutations) => mutations,
+        _ => return None,
+    };
+    let mut sizes = mutations.iter().map(|mutation| mutation.value.len());
+    let size = sizes.find(|size| *size > types::limits::VALUE_BYTES_MAX)?;
+    context.is_none_or(|context| !context.request_source.starts_with("tinykv_")).then_some(size)
 }
 
 /// Returns whether a response has a live lock. Its client must see an expired one, to resolve it.

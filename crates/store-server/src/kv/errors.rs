@@ -3,7 +3,8 @@
 //! Region errors are sent as `errorpb.Error`, with both the typed field and a message. Any other
 //! error of a raw command goes into the response's `error` string, together with its code and
 //! remedy. Clients do not retry these errors. A response type that has no `error` string carries a
-//! single key-value pair with an abort error instead.
+//! single key-value pair with an abort error instead. Where TiKV's clients ignore the error field,
+//! they also get a region error (`service/outcome.rs`).
 //!
 //! An undetermined outcome is reported in one of three ways:
 //!
@@ -91,6 +92,14 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
         }
     }
     Box::new(out)
+}
+
+/// Returns a region error that client-go, client-rust and client-java all pass to the application
+/// with its `message`, and without a retry. Only `RaftEntryTooLarge` has that effect. A gRPC status
+/// would be retried, and cannot fail a single command of a batch.
+pub(crate) fn final_region_error(message: String) -> Box<errorpb::Error> {
+    let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
+    Box::new(errorpb::Error { message, raft_entry_too_large, ..errorpb::Error::default() })
 }
 
 /// The wire form of an error: either a region error or a message string.

@@ -57,7 +57,7 @@ use store_control::admission::{Caller, Kind, LONG_WAIT, Lane, Work};
 use tonic::Status;
 use types::{RegionError, limits};
 
-use super::time_slice::TimeSlice;
+use super::{outcome::Outcome, time_slice::TimeSlice};
 use crate::kv::{KvService, call::Call, errors::ErrorResponse, feedback, request::KvRequest};
 
 /// The size of the messages that a stream reads ahead. It holds about 10,000 reads.
@@ -418,8 +418,9 @@ impl BatchCommands {
                 match command {
                     $($(Some(Command::$command(request)) => {
                         if let Some(rejection) = rejection {
-                            let response = ErrorResponse::failed(&rejection);
+                            let mut response = ErrorResponse::failed(&rejection);
                             self.kv.latency().count_errors(&response);
+                            Outcome::expose_error(&mut response);
                             return Started::Completed(Some(Reply::$command(response)));
                         }
 

@@ -1,14 +1,19 @@
 //! Classifies the responses to key-value RPCs, for the counts of failed requests and the profile.
+//! Also lists the responses whose error field some of TiKV's clients never read.
 
 use std::{borrow::Borrow, slice};
 
 use proto::{coprocessor, kvrpcpb::*};
 
-use crate::kv::errors::ErrorResponse;
+use crate::kv::errors::{ErrorResponse, final_region_error};
 
 /// The response to a key-value RPC.
 pub(crate) trait Outcome: ErrorResponse {
     fn content(&self) -> Content<'_>;
+
+    /// Repeats the response's error as a region error, if a client would otherwise take the response
+    /// for a success.
+    fn expose_error(&mut self) {}
 }
 
 /// What a response holds, apart from a region error.
@@ -69,6 +74,52 @@ macro_rules! outcomes {
     )+)*};
 }
 
+/// Like `outcomes`, for a response whose error clients ignore. `$message` finds that error.
+macro_rules! outcomes_with_ignored_errors {
+    ($($response:ty => |$this:ident| $content:expr, $message:expr;)*) => {$(
+        impl Outcome for $response {
+            fn content(&self) -> Content<'_> {
+                let $this = self;
+                $content
+            }
+
+            fn expose_error(&mut self) {
+                let $this = &*self;
+                if let Some(message) = $message {
+                    self.region_error = Some(final_region_error(message));
+                }
+            }
+        }
+    )*};
+}
+
+outcomes_with_ignored_errors! {
+    // client-go and client-java would return no pairs, and continue in the next region.
+    RawBatchGetResponse => |this| Content::Pairs(&this.pairs), pair_error(&this.pairs);
+    RawScanResponse => |this| Content::Pairs(&this.kvs), pair_error(&this.kvs);
+    RawBatchScanResponse => |this| Content::Pairs(&this.kvs), pair_error(&this.kvs);
+    // client-go would leave the region out of its sum.
+    RawChecksumResponse => |this| DONE.or_message(&this.error),
+        Some(&this.error).filter(|error| !error.is_empty()).cloned();
+    // client-go would conclude that a lock is missing, and roll back a committed transaction.
+    CheckSecondaryLocksResponse => |this| DONE.or_error(this.error.as_ref()),
+        this.error.as_deref().map(message);
+    // client-go and client-java would report a split.
+    SplitRegionResponse
+        => |this| if this.errors.is_empty() { DONE } else { Content::KeyErrors(&this.errors) },
+        this.errors.first().map(message);
+}
+
+/// Returns the error of a failed raw read, which is its only pair.
+fn pair_error(pairs: &[KvPair]) -> Option<String> {
+    pairs.first()?.error.as_deref().map(message)
+}
+
+/// Returns the text of an error. These requests never fail with a lock or a conflict.
+fn message(error: &KeyError) -> String {
+    if error.abort.is_empty() { &error.retryable } else { &error.abort }.clone()
+}
+
 outcomes! {
     RawGetResponse => |this| Content::Data(this.value.len()).or_message(&this.error);
     RawCasResponse => |this| {
@@ -76,7 +127,7 @@ outcomes! {
         if is_mismatch { Content::NotSwapped } else { DONE }.or_message(&this.error)
     };
     RawPutResponse, RawBatchPutResponse, RawDeleteResponse, RawBatchDeleteResponse,
-    RawDeleteRangeResponse, RawGetKeyTtlResponse, RawChecksumResponse,
+    RawDeleteRangeResponse, RawGetKeyTtlResponse,
     RawCoprocessorResponse, UnsafeDestroyRangeResponse, DeleteRangeResponse, MvccGetByKeyResponse,
     MvccGetByStartTsResponse, PhysicalScanLockResponse,
     PrepareFlashbackToVersionResponse, FlashbackToVersionResponse,
@@ -84,14 +135,12 @@ outcomes! {
     GetResponse => |this| Content::Data(this.value.len()).or_error(this.error.as_ref());
     BufferBatchGetResponse => |this| Content::Pairs(&this.pairs).or_error(this.error.as_ref());
     CommitResponse, BatchRollbackResponse, CleanupResponse, CheckTxnStatusResponse,
-    TxnHeartBeatResponse, CheckSecondaryLocksResponse, ResolveLockResponse,
+    TxnHeartBeatResponse, ResolveLockResponse,
     ScanLockResponse => |this| DONE.or_error(this.error.as_ref());
-    PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse, FlushResponse,
-    SplitRegionResponse
+    PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse, FlushResponse
         => |this| if this.errors.is_empty() { DONE } else { Content::KeyErrors(&this.errors) };
     BroadcastTxnStatusResponse => |_this| DONE;
-    BatchGetResponse, ScanResponse, RawBatchGetResponse => |this| Content::Pairs(&this.pairs);
-    RawScanResponse, RawBatchScanResponse => |this| Content::Pairs(&this.kvs);
+    BatchGetResponse, ScanResponse => |this| Content::Pairs(&this.pairs);
     coprocessor::Response => |this| match &this.locked {
         Some(lock) => Content::Locked(lock),
         None => Content::Data(this.data.len()).or_message(&this.other_error),

@@ -20,7 +20,7 @@ use rpc::{
     },
 };
 use tokio::sync::watch;
-use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, metadata::MetadataMap};
 
 use super::batch_commands::BatchCommands;
 use crate::kv::{KvService, call, errors::ErrorResponse};
@@ -36,6 +36,14 @@ impl TikvService {
     pub(crate) fn new(kv: KvService, phase: watch::Receiver<Phase>) -> TikvService {
         TikvService { kv, phase }
     }
+}
+
+/// Returns whether a final error must be a gRPC status. The raw scan of TiKV's Python client reads
+/// no error field at all. client-go and client-java would retry a status.
+fn needs_status(method: KvMethod, headers: &MetadataMap) -> bool {
+    let agent = || headers.get("user-agent").and_then(|agent| agent.to_str().ok());
+    method == KvMethod::RawScan
+        && !agent().is_some_and(|agent| agent.contains("grpc-go") || agent.contains("grpc-java"))
 }
 
 /// The message types that the [`rpc::kv_methods`] table refers to.
@@ -58,8 +66,15 @@ macro_rules! service {
                     let kv = self.kv.for_caller(&request);
                     let call = kv.call(KvMethod::$method, request.get_ref(), kv.latency().now());
                     let call = call.unary(request.metadata());
+                    let needs_status = needs_status(KvMethod::$method, request.metadata());
                     let handler = pin!(kv.$handler(request.into_inner()));
-                    kv.redacted(kv.serve(&call, handler).await).into_unary()
+                    let response = kv.redacted(kv.serve(&call, handler).await);
+                    match response.region_error() {
+                        Some(error) if needs_status && error.raft_entry_too_large.is_some() => {
+                            Err(Status::failed_precondition(&error.message))
+                        }
+                        _ => response.into_unary(),
+                    }
                 }
             )*
 

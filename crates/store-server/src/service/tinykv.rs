@@ -30,7 +30,7 @@ pub(crate) struct TinyKvService {
 
 impl TinyKvService {
     pub(crate) fn new(kv: KvService, on_missing: OnMissing) -> TinyKvService {
-        TinyKvService { kv, on_missing }
+        TinyKvService { kv: kv.for_course(), on_missing }
     }
 
     fn call(&self, method: KvMethod, request: &Request<impl KvRequest>) -> Call {

@@ -128,9 +128,7 @@ impl TestCluster {
                 let range = KeyRange::new(vec![first], key::prefix_end(&[first])).intersect(&keys);
                 for version in VERSIONS.into_iter().filter(|_| !range.is_empty()) {
                     let context = context(&region, version);
-                    // An API v1 cluster holds either raw or transactional data, but does not reject
-                    // reads with the wrong API. Skip raw scans if the cluster holds transactional
-                    // data.
+                    // An API v1 cluster holds either raw or transactional data.
                     let may_be_raw = !self.is_encoded || version == ApiVersion::V2;
                     if may_be_raw && self.read_raw(&context, &range, &mut found).await? {
                         break;
@@ -163,11 +161,11 @@ impl TestCluster {
             };
             let Ok(response) = self.store.raw_scan(request).await else { return Some(false) };
             let response = response.into_inner();
-            if response.region_error.is_some() {
-                return None;
-            }
             if response.kvs.iter().any(|kv| kv.error.is_some()) {
                 return Some(false);
+            }
+            if response.region_error.is_some() {
+                return None;
             }
 
             for pb::KvPair { key, value, .. } in response.kvs {

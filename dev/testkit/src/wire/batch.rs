@@ -57,10 +57,12 @@ macro_rules! commands {
             }
         }
 
-        /// Returns whether a reply from [`send`] has a region error.
+        /// Returns whether a reply from [`send`] has a region error that clients retry.
         pub fn has_region_error(reply: &Reply) -> bool {
             match reply {
-                $(Reply::$variant(response) => response.region_error.is_some(),)*
+                $(Reply::$variant(response) => {
+                    response.region_error.as_ref().is_some_and(|it| it.raft_entry_too_large.is_none())
+                })*
                 other => panic!("unexpected response {other:?}"),
             }
         }
