@@ -18,6 +18,7 @@
 //! | `feed.rs` | Runs and checks change feeds. |
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
 //! | `idle.rs` | Reports the stores' activity, and checks their persisted timestamp bounds. |
+//! | `wrong_clocks.rs` | Sets a machine's and a client's clock wrong, and checks key expiry. |
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 //! | `serializability.rs` | Checks the reads of serializable transactions. |
@@ -38,6 +39,7 @@ mod server;
 mod session;
 pub(super) mod tasks;
 mod workload;
+mod wrong_clocks;
 
 use std::{cell::RefCell, collections::BTreeSet, fmt, rc::Rc};
 
@@ -60,6 +62,7 @@ pub(super) use self::{
     jobs::JobMix,
     lock_cleanup::clean_up_locks,
     server::{PinKeyMode, StoreTimestamps, resolve, serve},
+    wrong_clocks::WrongClocks,
 };
 use self::{
     client::{Client, SpawnQueue},
