@@ -111,7 +111,7 @@ async fn backup_preserves_transaction_atomicity() {
         tokio::spawn(async move {
             // Each task transfers money between its own accounts. The two accounts of a transfer
             // are in different regions.
-            for round in 0usize.. {
+            for round in 0..usize::MAX {
                 let from = worker + 4 * (round % 5);
                 let to = worker + 20 + 4 * (round % 5);
                 let mut txn = txns.begin().await.unwrap();
@@ -211,7 +211,7 @@ async fn raw_backup_is_consistent_within_region() {
     }
     raw.batch_put([Pair::new("a", "0"), Pair::new("z", "0")], None).await.unwrap();
     let writer = tokio::spawn(async move {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             let batch = ["a", "z"].map(|key| Pair::new(key, number.to_string()));
             raw.batch_put(batch, None).await.unwrap();
         }
