@@ -82,6 +82,17 @@ impl Survey {
     fn supports(&self, time: Duration, tolerance: Duration) -> bool {
         self.clocks.iter().filter(|clock| clock.abs_diff(time) <= tolerance).count() >= self.quorum
     }
+
+    /// Returns `reference`, or a time that has certainly passed if no machine is close to it. It is
+    /// then only TSO time, which a recovery may have moved ahead by minutes.
+    fn expiry_time(&self, reference: Duration) -> Duration {
+        if self.clocks.iter().any(|clock| clock.abs_diff(reference) <= TSO_WINDOW) {
+            return reference;
+        }
+        // No store's clock agrees with the result, so no store computes a deadline from it.
+        let earliest = self.clocks.iter().copied().fold(reference, Duration::min);
+        earliest.saturating_sub(UNCONFIRMED_GAP_MAX)
+    }
 }
 
 /// The members and stores of the cluster.
@@ -207,7 +218,7 @@ impl Time {
             if !is_started && is_credible { guess } else { reached }
         };
         self.oracle.set_reference(now, reference);
-        let time = self.oracle.reference(now);
+        let time = survey.expiry_time(self.oracle.reference(now));
         self.clocks.reviewed = Some(TimeSample { monotonic: now.monotonic, time });
         self.clocks.has_majority = survey.supports(reference, TSO_WINDOW);
         self.track_slow_clocks(nodes, now, reference);

@@ -135,6 +135,18 @@ fn cluster_time_ignores_one_wrong_clock_and_restarts() {
 }
 
 #[test]
+fn cluster_time_does_not_trust_timestamps_that_no_clock_supports() {
+    let mut cluster = Cluster::new();
+    cluster.errors_ms[0] = HOUR_MS;
+    cluster.reopen();
+
+    let (error_ms, is_confirmed) = cluster.time_error_ms();
+    assert!(error_ms < -500_000 && !is_confirmed, "{error_ms}");
+    cluster.report_clocks();
+    assert_eq!(cluster.time_error_ms(), (0, true));
+}
+
+#[test]
 fn cluster_time_is_unconfirmed_until_timestamps_follow_a_majority() {
     let mut cluster = Cluster::new();
     cluster.errors_ms = [HOUR_MS; 3];
