@@ -14,7 +14,7 @@ use std::{
 use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
 use config::Config;
 use rpc::{net::listen, process::Process};
-use scheduler::Response;
+use scheduler::{Response, Scheduler};
 use scheduler_group::SchedulerHandle;
 use tokio::{
     sync::watch,
@@ -76,8 +76,8 @@ impl Collector {
     }
 
     /// Returns the life time, or `None` if automatic GC is disabled.
-    pub(crate) fn life_time(&self) -> Option<Duration> {
-        life_time_of(&self.settings.config().current())
+    pub(crate) fn life_time(&self, scheduler: &Scheduler) -> Option<Duration> {
+        life_time_of(&self.settings.in_state(scheduler))
     }
 
     pub(crate) fn last_round(&self) -> Option<LastRound> {
@@ -99,7 +99,7 @@ impl Collector {
             let mut leadership = scheduler.leadership();
             while leadership.wait_for(|leadership| leadership.is_serving).await.is_ok() {
                 // A new life time cancels the round, which may be about to delete too much.
-                let life_time = self.life_time();
+                let life_time = life_time_of(&self.settings.config().current());
                 let has_changed = |config: &Config| life_time_of(config) != life_time;
                 tokio::select! {
                     never = self.run_rounds(&scheduler, &connector, life_time) => match never {},

@@ -87,6 +87,11 @@ impl Settings {
         Ok(self.config.base().with_overrides(&self.overrides().await?))
     }
 
+    /// Returns this member's configuration with the overrides in `scheduler`, which do not lag.
+    pub(crate) fn in_state(&self, scheduler: &Scheduler) -> Config {
+        self.config.base().with_overrides(&self.read(scheduler))
+    }
+
     /// Validates, persists and applies `changes`. Changes nothing if one of them is rejected.
     pub(crate) async fn change(
         &self,

@@ -26,6 +26,7 @@ pub(crate) fn report(
 ) -> scheduler::Result<Response<api::GcReport>> {
     let states = scheduler.all_gc_states(now)?;
     let tidb = scheduler.is_used_by_tidb();
+    let life_time = collector.life_time(scheduler);
     let tidb_absence = scheduler.tidb_absence(now);
     let mut transactions = scheduler.tidb_transactions();
     let mut scopes = states.value.into_iter().map(|state| Scope {
@@ -49,8 +50,8 @@ pub(crate) fn report(
         keyspaces: keyspaces.collect(),
         used_by_tidb: tidb.value,
         tidb_absent_seconds: tidb_absence.map(|absence| absence.as_secs()),
-        life_time_ms: collector.life_time().map(millis),
-        round_interval_ms: collector.life_time().map(gc::interval).map(millis),
+        life_time_ms: life_time.map(millis),
+        round_interval_ms: life_time.map(gc::interval).map(millis),
         last_round: collector.last_round().map(describe_round),
         other_collector_seconds_ago: cluster.state.since_other_collector().map(|ago| ago.as_secs()),
     };

@@ -15,7 +15,7 @@ const IN_BACKUPS: &[(&str, &str)] = &[
 
 /// The state that every rebuild loses.
 const ALWAYS_LOST: &[(&str, &str)] = &[
-    ("Live settings", "Apply them again."),
+    ("Live settings", "Apply them again. GC stays off until you set or reset `gc.life-time`."),
     ("The replica count", "Check it, because it reverts to `replication.max-replicas`."),
     ("Assigned store labels", "Assign them again."),
     ("Leader evictions", "Repeat the manual evictions."),
