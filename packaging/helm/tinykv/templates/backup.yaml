@@ -6,6 +6,9 @@ env:
   {{- if .Values.backup.keySecretName }}
   - {name: TINYKV_BACKUP_KEY_FILE, value: /etc/tinykv/key/backup.key}
   {{- end }}
+  {{- if .Values.backup.plaintext }}
+  - {name: TINYKV_BACKUP_PLAINTEXT, value: "true"}
+  {{- end }}
 {{- with .Values.backup.envSecretName }}
 envFrom:
   - secretRef: {name: {{ quote . }}}
@@ -29,6 +32,9 @@ volumeMounts:
 {{- if eq (empty $backup.claimName) (empty $backup.url) }}
 {{- fail "set either backup.claimName or backup.url" }}
 {{- end }}
+{{- if and .Values.encryption.secretName (not (or $backup.keySecretName $backup.plaintext)) }}
+{{- fail "the cluster is encrypted, so set backup.keySecretName, or accept plaintext backups with backup.plaintext=true" }}
+{{- end }}
 {{- $target := $backup.url | default (print "/backups/" (include "tinykv.name" .)) }}
 apiVersion: batch/v1
 kind: CronJob
@@ -50,14 +56,15 @@ spec:
           serviceAccountName: {{ include "tinykv.account" . | quote }}
           automountServiceAccountToken: false
           restartPolicy: Never
-          # Old backups are pruned only after the new one has succeeded.
-          initContainers:
-            - name: backup
-              args: [backup, {{ quote $target }}, --rate, {{ include "tinykv.text" $backup.rate | quote }}]
-              {{- include "tinykv.backupContainer" . | nindent 14 }}
           containers:
-            - name: prune
-              args: [backup, prune, {{ quote $target }}, --keep, {{ include "tinykv.text" $backup.keep | quote }}]
+            - name: backup
+              args:
+                - backup
+                - {{ quote $target }}
+                - --rate
+                - {{ include "tinykv.text" $backup.rate | quote }}
+                - --keep
+                - {{ include "tinykv.text" $backup.keep | quote }}
               {{- include "tinykv.backupContainer" . | nindent 14 }}
           volumes:
             - {name: tmp, emptyDir: {}}
