@@ -37,8 +37,8 @@ impl Context {
     pub fn numbered<const N: usize>(kind: FileKind, numbers: [u64; N]) -> Context {
         const { assert!(N <= 4) };
         let mut place = [0; 32];
-        for (field, number) in place.chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_be_bytes());
+        for (field, number) in place.as_chunks_mut().0.iter_mut().zip(numbers) {
+            *field = number.to_be_bytes();
         }
         Context { kind, place }
     }

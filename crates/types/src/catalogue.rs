@@ -102,9 +102,10 @@ catalogue! {
     }
     PlainText = "TK1030" {
         title: "server accepts plaintext connections from the network",
-        cause: "The server listens on a non-loopback address and accepts connections that are \
-                neither encrypted nor authenticated.",
-        remedy: "configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1",
+        cause: "The server has a listen address other than loopback, and would accept connections \
+                that are neither encrypted nor authenticated.",
+        remedy: "configure TLS (see `tinykv cert --help`) or listen on 127.0.0.1; on a trusted \
+                 network, set security.insecure=true (TINYKV_SECURITY__INSECURE=true)",
         retryable: false, alias: ""
     }
     AdvertisedWildcard = "TK1031" {
@@ -202,8 +203,7 @@ catalogue! {
     }
     RoleMissing = "TK2013" {
         title: "permission denied",
-        cause: "The cluster uses role-based authorization. The name in the client certificate has \
-                no role that allows this request.",
+        cause: "The client certificate has no role that allows this request.",
         remedy: "use a certificate with the required role, or grant the role in the \
                  security.roles-path file, which is reloaded automatically",
         retryable: false, alias: ""
@@ -272,8 +272,7 @@ catalogue! {
                 writes that the node has already acknowledged, so the node cannot safely rejoin \
                 the cluster with this data.",
         remedy: "start the node with its latest data directory; if the latest directory is lost, \
-                 keep this copy, and start the node with an empty directory to rebuild its data \
-                 from the other replicas",
+                 run `tinykv recover log --data DIR` on this copy, and start the node again",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
@@ -414,11 +413,11 @@ catalogue! {
     }
     WriteConflict = "TK4201" {
         title: "write conflict",
-        cause: "Another transaction wrote one of the same keys, and committed after this \
-                transaction started.",
+        cause: "Another transaction wrote a key that this transaction has read or written, and \
+                committed after this transaction started.",
         remedy: "retry in a new transaction, and repeat the reads too; `tinykv top` shows the \
-                 contended keys; a pessimistic transaction waits instead, but it loses updates \
-                 unless it reads each key with a lock, as get_for_update does",
+                 contended keys; a pessimistic transaction that reads with get_for_update waits \
+                 instead",
         retryable: false, alias: "KV:Storage:WriteConflict"
     }
     KeyExists = "TK4202" {

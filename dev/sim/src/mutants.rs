@@ -33,7 +33,7 @@ const RECORDED_SEEDS: &[(&str, u64)] = &[
     ("reset_replica_votes", 4),
     ("restart_skips_to_store_bound", 2),
     ("rollback_is_ignored", 6),
-    ("serializable_trusts_late_locks", 94),
+    ("serializable_trusts_late_locks", 105),
     ("targets_ignore_constraints", 8),
     ("txn_lock_needs_no_lease", 8),
     ("txn_moved_read_drops_latches", 4),

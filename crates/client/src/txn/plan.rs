@@ -50,7 +50,6 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             prewrite.secondaries = to_request_keys(prewrite.secondaries)?;
             let mut mutations = std::mem::take(&mut prewrite.mutations);
             for mutation in &mut mutations {
-                raw::check_value(&mutation.value)?;
                 mutation.key = to_request_key(std::mem::take(&mut mutation.key))?;
             }
 

@@ -53,6 +53,8 @@ async fn check_requests(configure: fn(&mut Config)) {
     assert_eq!(http(server.ready().status(), "POST", "/compact", "").await.0, 200);
     server.shutdown(Duration::ZERO).await;
 
+    // A start sweeps new data for expired keys, which fills the caches. The next start skips that data.
+    start().await.1.shutdown(patient::TIMEOUT).await;
     let (client, server) = start().await;
     let value = |number| Some(Bytes::from(key(number).repeat(100)));
     let range = KeyRange::new(key(200), key(220));

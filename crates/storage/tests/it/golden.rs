@@ -467,7 +467,7 @@ fn parse_value(text: &str) -> Fallible<Option<Bytes>> {
 }
 
 fn parse_bytes(text: &str) -> Fallible<Bytes> {
-    for prefix in [b'r', b'x'] {
+    for prefix in *b"rx" {
         for keyspace in [0, 1] {
             if let Some(rest) = text.strip_prefix(&format!("{}{keyspace}/", char::from(prefix))) {
                 return Ok([&[prefix, 0, 0, keyspace], rest.as_bytes()].concat().into());

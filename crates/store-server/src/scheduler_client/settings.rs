@@ -2,7 +2,8 @@
 //!
 //! A store does not persist the overrides. It cannot start without the scheduler, and it fetches them
 //! before it opens its regions. While the scheduler is unreachable, the store keeps its last values.
-//! The fencing token of a standby travels with the settings, so the same holds for it.
+//! The fencing token of a standby travels with the settings, so the same holds for it. So does the
+//! time by which keys expire.
 
 use std::sync::Arc;
 
@@ -18,9 +19,9 @@ use rpc::{
     timer,
 };
 use runtime::{Clock as _, real::RealClock};
-use storage::Storage;
+use storage::{ClusterClock, Storage};
 use tokio::{sync::Mutex, time::Instant};
-use types::{Code, StoreId};
+use types::{Code, StoreId, timestamp::ClusterTime};
 
 use super::{Result, SchedulerClient};
 use crate::kv::standby::WriteFence;
@@ -34,6 +35,7 @@ pub(crate) struct SettingsSync {
     scheduler: SchedulerClient,
     config: LiveConfig,
     fence: Arc<WriteFence>,
+    clock: Option<Arc<ClusterClock>>,
     reconfigure: Reconfigure,
     /// Whether the next request carries a report. The lock is held during a sync, so that older
     /// overrides never replace newer ones.
@@ -46,6 +48,7 @@ impl SettingsSync {
         scheduler: SchedulerClient,
         config: LiveConfig,
         fence: Arc<WriteFence>,
+        clock: Option<Arc<ClusterClock>>,
         reconfigure: Reconfigure,
     ) -> SettingsSync {
         SettingsSync {
@@ -53,6 +56,7 @@ impl SettingsSync {
             scheduler,
             config,
             fence,
+            clock,
             reconfigure,
             should_report: Mutex::new(true),
         }
@@ -112,13 +116,16 @@ impl SettingsSync {
         for _ in 0..2 {
             let report = should_report.then(|| self.report());
             let polled_at = Instant::now();
-            let poll = self.scheduler.sync_settings(self.store, report, self.fence.confirmed());
+            let token = self.fence.confirmed();
+            let clock = self.clock.as_deref();
+            let poll = self.scheduler.sync_settings(self.store, report, token, clock);
             let response = match poll.await {
                 Ok(response) => response,
                 // The heartbeat task warns about an unreachable scheduler.
                 Err(error) => return tracing::debug!(%error, "cannot fetch live settings"),
             };
 
+            self.fence.set_start_ts(response.standby_start_ts);
             self.fence.set_token(response.standby_token, polled_at);
             if self.config.apply(Overrides(response.overrides)) {
                 (self.reconfigure)(&self.config());
@@ -140,20 +147,22 @@ impl SettingsSync {
 /// The RPCs for live settings. They fill in the request's cluster ID.
 impl SchedulerClient {
     /// Returns the configuration of a starting store, which is `base` with the cluster's overrides,
-    /// and its write fence.
+    /// and its write fence. Also sets `clock`.
     pub(crate) async fn live_config(
         &self,
         store: StoreId,
         base: Config,
+        clock: Option<&ClusterClock>,
     ) -> Result<(LiveConfig, Arc<WriteFence>)> {
         let polled_at = Instant::now();
-        let response = match self.sync_settings(store, None, 0).await {
+        let response = match self.sync_settings(store, None, 0, clock).await {
             // An older scheduler has no live settings for stores.
             Err(error) if error.code == Code::Unsupported => SyncSettingsResponse::default(),
             response => response?,
         };
 
         let fence = Arc::new(WriteFence::default());
+        fence.set_start_ts(response.standby_start_ts);
         fence.set_token(response.standby_token, polled_at);
         let config = LiveConfig::new(&format!("store {store}"), Arc::new(base));
         config.apply(Overrides(response.overrides));
@@ -165,6 +174,7 @@ impl SchedulerClient {
         store: StoreId,
         report: Option<SettingsReport>,
         standby_token: u64,
+        clock: Option<&ClusterClock>,
     ) -> Result<SyncSettingsResponse> {
         // The poll also carries the clock, because heartbeats are too rare for the TSO.
         let clock_ms = Some(RealClock::new().wall_ms());
@@ -175,13 +185,20 @@ impl SchedulerClient {
             standby_token,
             clock_ms,
         };
-        Ok(match &self.leader_client()? {
+        let poll = clock.map(|clock| (clock, clock.start_poll()));
+        let response = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.sync_settings(request).await?
             }
             SchedulerClient::Remote(scheduler) => scheduler.sync_settings(request).await?,
-        })
+        };
+
+        if let (Some((clock, sent_at)), Some(unix_ms)) = (poll, response.time_ms) {
+            let is_confirmed = response.is_time_confirmed;
+            clock.observe(ClusterTime { unix_ms, is_confirmed }, sent_at);
+        }
+        Ok(response)
     }
 
     async fn change_settings(

@@ -117,7 +117,7 @@ async fn start_bank(client: &Client) -> Vec<tokio::task::JoinHandle<()>> {
 
 /// Transfers money between accounts in different regions, until the task is aborted.
 async fn run_transfers(txns: TxnClient, worker: usize) {
-    for round in 0usize.. {
+    for round in 0..usize::MAX {
         let transfer = Transfer::to_opposite(worker + WORKERS * (round % 5));
         // Ignore errors. While a store is down, some transfers fail and others have an undetermined
         // outcome.

@@ -387,7 +387,7 @@ mod kill {
         thread::scope(|scope| {
             for writer in WRITERS {
                 scope.spawn(move || {
-                    for next in number(db.get(format!("000/{writer}")).unwrap()) + 1.. {
+                    for next in number(db.get(format!("000/{writer}")).unwrap()) + 1..u64::MAX {
                         set_all_keys(db, writer, &format!("{next:0500}")).unwrap();
                         println!("\n{writer} {next}");
                     }

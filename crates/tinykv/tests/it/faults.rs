@@ -105,7 +105,7 @@ async fn check_total_outage(builder: ClusterBuilder) -> Cluster {
     let before = client.timestamp().await.unwrap();
     let (report, mut acknowledged) = tokio::sync::watch::channel(0);
     let writer = tokio::spawn(async move {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             raw.put(format!("key/{number}"), "value").await.unwrap();
             report.send_replace(number);
         }

@@ -13,6 +13,7 @@ mod backup_restore;
 mod canary;
 mod cli_data;
 mod cli_text;
+mod client_defaults;
 mod client_limits;
 mod client_model;
 mod compat;

@@ -85,6 +85,9 @@ procedures! {
     reject_copied_directories(ThreeRawStores) {
         "Stale or copied data directories" => machines::restored_and_copied_data,
     }
+    restore_a_volume(ThreeTxnStores) {
+        "Restore a store from a volume snapshot" => machines::restore_volume,
+    }
     restore_a_scheduler(ThreeTxnStores) {
         "Restore a single scheduler from a copy" => schedulers::restore_the_scheduler,
     }

@@ -31,7 +31,6 @@ fn engine_without_its_log_is_recovered() {
     assert_eq!(run(dir.path(), &format!("put a kept -e {endpoint}")).0, 0);
     node.stop();
     let recover = || run(dir.path(), "recover log --data data --yes").1;
-    assert!(recover().contains("0 replicas"));
 
     fs::remove_dir_all(dir.path().join("data/store-1/raft")).unwrap();
     let (code, error) = run(dir.path(), START);

@@ -127,7 +127,7 @@ async fn has_no_false_alarm_while_data_and_regions_change() {
 
     // Any of these changes may fail, because they also race with each other.
     let write = async {
-        for number in 0u64.. {
+        for number in 0..u64::MAX {
             // Requests that fail without waiting must not starve the other futures.
             tokio::task::yield_now().await;
             let key = format!("{}", number % 97);

@@ -342,8 +342,8 @@ impl RaftGroup {
     fn mean_interval(&self, action: &Action) -> Option<u64> {
         match action {
             Action::Fault(_) => None,
-            Action::Write => Some(self.options.write_interval).filter(|_| self.phase != Phase::All),
-            Action::Read => Some(self.options.read_interval).filter(|_| self.phase != Phase::All),
+            Action::Write => (self.phase != Phase::All).then_some(self.options.write_interval),
+            Action::Read => (self.phase != Phase::All).then_some(self.options.read_interval),
             Action::ConfChange => {
                 self.options.conf_change_interval.filter(|_| self.phase == Phase::Chaos)
             }

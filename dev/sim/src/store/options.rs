@@ -580,6 +580,7 @@ fn store(rng: &mut Rng, swarm: &Swarm) -> StoreConfig {
 
     config.stale_ticks = core.election_ticks * (2 + index(rng, 4) as u32);
     config.early_votes_max = *pick(rng, &[1, 8, 256]);
+    config.tombstones_max = config.early_votes_max - 1;
     config.hibernate_recheck_ticks = *pick(rng, &[100, 600]);
     config
 }

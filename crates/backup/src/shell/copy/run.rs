@@ -18,7 +18,7 @@ use super::{
     reader::{Cluster, Page, Reader},
     tso_lag, wait_for_tso,
 };
-use crate::{KeySet, Progress, shell::write::write};
+use crate::{KeySet, Progress, shell::write::write_at};
 
 /// The number of concurrent tasks. Each holds a page of each cluster, or at most 32 MiB.
 const WORKERS: usize = 8;
@@ -237,7 +237,9 @@ impl<'a> Run<'a> {
             Pass::ReadBack => {}
         }
 
-        let written = write(&self.target.client, key_set, diff.puts, deletes).await;
+        // The reader has computed the expiry times from the local clock, so its error cancels out.
+        let now_ms = RealClock::new().wall_ms();
+        let written = write_at(&self.target.client, key_set, diff.puts, deletes, now_ms).await;
         written.map_err(|error| Error::at(self.target.name, error))
     }
 

@@ -74,7 +74,7 @@ impl Keys {
         let registers = pick_keys(2, 'r');
         let people = pick_keys(6, 'p');
         let rows = pick_keys(6, 'w');
-        let pairs = people.chunks_exact(2).zip(write_skew::ReadLocking::ALL);
+        let pairs = people.as_chunks::<2>().0.iter().zip(write_skew::ReadLocking::ALL);
         let pairs = pairs.map(|(people, read_locking)| write_skew::Pair {
             people: [people[0].clone(), people[1].clone()],
             read_locking,

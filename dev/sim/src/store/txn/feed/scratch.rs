@@ -34,7 +34,7 @@ pub(super) struct Writer {
 /// Returns the scratch keys, which form a few groups between the keys of the workloads.
 pub(super) fn keys(others: &Keys) -> Vec<Bytes> {
     let group = |other: &Bytes| {
-        [b'0', b'1'].map(|digit| Bytes::from([&other[..TAG_OFFSET], &[TAG, digit]].concat()))
+        b"01".map(|digit| Bytes::from([&other[..TAG_OFFSET], &[TAG, digit]].concat()))
     };
     others.lists.iter().take(3).flat_map(group).collect()
 }

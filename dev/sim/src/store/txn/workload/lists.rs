@@ -94,7 +94,5 @@ async fn read_and_append(
 
 /// Decodes a stored list.
 pub(in crate::store::txn) fn elements(value: &Bytes) -> Vec<u64> {
-    let elements =
-        value.chunks_exact(8).map(|bytes| bytes.try_into().expect("chunk should have 8 bytes"));
-    elements.map(u64::from_be_bytes).collect()
+    value.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect()
 }
