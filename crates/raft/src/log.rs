@@ -60,6 +60,8 @@ pub(crate) struct Log<S> {
     unstable_snapshot: Option<(u64, u64)>,
     /// Whether the state machine is lost. No entries are delivered until a snapshot replaces it.
     pub(crate) needs_snapshot: bool,
+    /// Whether a snapshot has repaired a reset node, and a crash would still undo that.
+    pub(crate) has_unpersisted_repair: bool,
     /// Whether the driver has no room for more committed entries.
     pub(crate) is_delivery_paused: bool,
     submitted: u64,
@@ -146,6 +148,7 @@ impl<S: Storage> Log<S> {
             pending_snapshot: None,
             unstable_snapshot: None,
             needs_snapshot: false,
+            has_unpersisted_repair: false,
             is_delivery_paused: false,
             submitted: last,
             persisted: last,

@@ -60,8 +60,6 @@ pub struct Node<S, R> {
     /// The highest commit index reported by another node. A reset node accepts only the index of
     /// its barrier.
     pub(crate) peer_commit: u64,
-    /// Whether a snapshot has repaired this node, and a crash would still undo that.
-    pub(crate) has_unpersisted_repair: bool,
 
     /// Read index requests that were forwarded to the leader and await a response.
     pub(crate) forwarded_reads: Vec<ForwardedRead>,
@@ -210,7 +208,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
             election_backoff: 0,
             ticks_since_leader: if has_promised { 0 } else { config.election_ticks },
             peer_commit: 0,
-            has_unpersisted_repair: false,
             forwarded_reads: Vec::new(),
             next_read_id: epoch << 32,
             messages: Vec::new(),

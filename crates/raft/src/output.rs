@@ -171,7 +171,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let durable_hard_state = self.log.persist(number);
         if let Some(hard_state) = durable_hard_state {
             self.record_write(hard_state.term, write_age);
-            self.has_unpersisted_repair &= hard_state.vote == HardState::VOTE_LOST;
+            self.log.has_unpersisted_repair &= hard_state.vote == HardState::VOTE_LOST;
         }
         if self.log.committed() > committed_before {
             self.announce_durable_commit();

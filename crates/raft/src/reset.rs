@@ -56,7 +56,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether this node is reset, or would be after a crash. The group cannot count on it.
     pub fn awaits_repair(&self) -> bool {
-        self.is_reset() || self.has_unpersisted_repair
+        self.is_reset() || self.log.has_unpersisted_repair
     }
 
     /// Returns whether this node has lost state, and has not accepted a snapshot yet.
@@ -122,7 +122,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         // The term has a leader, so a vote for that leader changes no election.
         self.vote = leader;
-        self.has_unpersisted_repair = true;
+        self.log.has_unpersisted_repair = true;
         self.next_read_id += 1;
         self.send_append_response(leader, self.log.committed(), None)
     }
