@@ -384,7 +384,7 @@ async fn exports_all_metrics_used_by_alerts() {
         "tikv_raftstore_region_count{type=\"leader\"} 1",
         "tikv_engine_size_bytes{db=\"kv\",type=\"all\"} ",
         "tikv_engine_write_stall{db=\"kv\",type=\"write_stall_max\"} 0",
-        "tikv_raftstore_leader_missing{} 0",
+        "tikv_raftstore_leader_missing 0",
         "pd_regions_status{type=\"offline-peer-region-count\"} 0",
         "process_start_time_seconds ",
     ] {

@@ -13,7 +13,7 @@ use types::{ApiMode, Bytes, parse::ByteSize};
 use crate::common::{cluster, cluster_with, context, metric, tikv, txn_at};
 
 /// The metric that counts reads executed in the read pool.
-const READ_POOL_READS: &str = "tinykv_read_pool_wait_seconds_count{}";
+const READ_POOL_READS: &str = "tinykv_read_pool_wait_seconds_count";
 
 fn key(number: usize) -> Bytes {
     format!("key{number:05}").into()

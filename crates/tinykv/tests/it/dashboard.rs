@@ -78,7 +78,7 @@ async fn transactions_page_shows_locks_waits_and_barriers() {
     let cluster = Cluster::builder().stores(3).in_memory().start().await.unwrap();
     let client = cluster.patient_client().await;
     let scheduler = &cluster.endpoints()[0];
-    page_with(scheduler, "/transactions", &["Nothing advances the safe points"]).await;
+    page_with(scheduler, "/transactions", &["keeps the versions of the last 1d 0h"]).await;
     assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
 
     let txns = client.txn();

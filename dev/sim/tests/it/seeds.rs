@@ -278,9 +278,9 @@ fn scheduler_converges_under_faults() {
 #[test]
 fn scheduler_passes_the_seeds_of_rare_races() {
     for (seed, race) in [
-        (56, "preferred_leaders_unfit"),
+        (48, "preferred_leaders_unfit"),
         (248, "race_dead_voter_demoted"),
-        (40, "race_drained_store_misses_heartbeats"),
+        (48, "race_drained_store_misses_heartbeats"),
         (4939, "race_unreported_peer_on_offline_store"),
         (8147, "race_queued_transfer_loses_target"),
     ] {

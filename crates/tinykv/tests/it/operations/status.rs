@@ -34,6 +34,13 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 
+    for command in ["tinykv config set gc.life-time", "tinykv config reset gc.life-time"] {
+        site.ok("tinykv config set gc.life-time=0s");
+        site.ok(section.command(command));
+        assert!(site.ok("tinykv gc status").contains("1d 0h, with a round"));
+    }
+    assert!(site.ok(section.command("tinykv gc resume")).contains("1d 0h, with a round"));
+
     let site = Site::new(Start::Keyspaces).unwrap();
     site.ok(section.command("tinykv keyspaces create"));
     let round = site.ok(section.command("tinykv gc --keyspace"));
