@@ -317,9 +317,9 @@ def test_raw_write_is_resent_only_on_request(tinykv_cluster, resend_writes):
         # The failed read outlasts the put's first attempt, which ends after 5 s.
         with ThreadPoolExecutor(1) as pool:
             put = pool.submit(client.raw.put, "a", "2")
-            with tinykv.Client(tinykv_cluster.endpoints, timeout=7) as other:
-                with pytest.raises(tinykv.UnavailableError):
-                    other.raw.get("a")
+            other = tinykv.Client(tinykv_cluster.endpoints, timeout=7)
+            with other, pytest.raises(tinykv.UnavailableError):
+                other.raw.get("a")
             if not resend_writes:
                 assert isinstance(put.exception(), tinykv.UndeterminedError)
             faults.resume("store-1")

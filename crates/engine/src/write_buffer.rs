@@ -500,8 +500,7 @@ impl Core {
 
         // The batch must not make a fully durable engine look as if it needed a sync.
         let follows_durable = |durable| (durable + 1 == number).then_some(number);
-        let _ =
-            self.last_durable.try_update(Ordering::Release, Ordering::Acquire, follows_durable);
+        let _ = self.last_durable.try_update(Ordering::Release, Ordering::Acquire, follows_durable);
         Ok(())
     }
 

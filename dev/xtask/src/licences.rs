@@ -79,9 +79,14 @@ pub(crate) fn notices(root: &Path, features: &str) -> anyhow::Result<String> {
         works_by_text.entry(text).or_default().insert(work.to_owned());
     }
 
-    for linked in linked_crates(root, features)? {
+    let crates = linked_crates(root, features)?;
+    for linked in &crates {
         let work = format!("{} {} ({})", linked.name, linked.version, linked.licence());
-        let dir = linked.manifest_path.parent().context("a manifest has no directory")?;
+        // Both crates come from one repository, but only the second ships its licence file.
+        let is_holder =
+            |other: &&Crate| linked.name == "mimalloc" && other.name == "libmimalloc-sys";
+        let holder = crates.iter().find(is_holder).unwrap_or(linked);
+        let dir = holder.manifest_path.parent().context("a manifest has no directory")?;
         let mut texts = licence_texts(dir)?;
         if texts.is_empty() {
             ensure!(is_satisfied(linked.licence(), WITHOUT_NOTICE), "{work} has no licence file");

@@ -202,7 +202,10 @@ impl Placement for PlacementService {
             self.poll_standby(store, confirmed).await?;
 
         let time = self.scheduler.run(|scheduler, now| {
-            Ok(scheduler::Response { value: scheduler.cluster_time(now), after: Default::default() })
+            Ok(scheduler::Response {
+                value: scheduler.cluster_time(now),
+                after: Default::default(),
+            })
         });
         let time = time.await.map_err(status)?;
         response.time_ms = Some(time.unix_ms);

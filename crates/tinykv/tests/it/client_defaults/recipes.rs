@@ -25,12 +25,12 @@ async fn get(txns: &TxnClient, key: &'static str) -> Bytes {
     txns.begin().await.unwrap().get(key).await.unwrap().unwrap_or_default()
 }
 
-include!("pay.rs");
+include!("pay.rs.in");
 
 #[test]
 fn manual_shows_the_tested_payment() {
     let manual = include_str!("../../../../../docs/clients/retries.md");
-    assert!(manual.contains(include_str!("pay.rs")));
+    assert!(manual.contains(include_str!("pay.rs.in")));
 }
 
 #[tokio::test]
