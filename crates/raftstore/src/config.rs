@@ -109,7 +109,7 @@ pub struct StoreConfig {
     pub hibernate_recheck_ticks: u64,
     /// The maximum number of vote requests to buffer for peers that cannot handle them yet.
     pub early_votes_max: usize,
-    /// The number of tombstones to keep whole. Older ones are compacted to one bit each.
+    /// The number of merged regions whose tombstones stay whole. Older ones are compacted to one bit each.
     pub tombstones_max: usize,
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.

@@ -93,6 +93,8 @@ pub(crate) enum AfterSync {
     TruncateLogs,
     /// Remove the log of a destroyed peer and release its ranges.
     FinishDestroy(RegionId),
+    /// Lets the tombstone of a merged region be compacted. Follows its `FinishDestroy`.
+    QueueTombstone(RegionId),
     /// Release the ranges of a replica whose snapshot could not be installed.
     FinishDiscard(RegionId),
     /// Delete a region's received snapshot at this log position.
@@ -702,7 +704,7 @@ impl<A> Store<A> {
 
     fn on_engine_synced(&mut self) -> Result<()> {
         let mut batch = LogBatch::new();
-        let mut destroyed = Vec::new();
+        let mut merged = Vec::new();
         for action in self.syncing.take().unwrap_or_default() {
             match action {
                 AfterSync::TruncateLogs => self.truncations.on_engine_synced(&mut self.cx)?,
@@ -711,10 +713,10 @@ impl<A> Store<A> {
                     // the log (see `create_child`).
                     if !self.cx.peers.contains_key(&region_id) {
                         batch.remove(region_id.0);
-                        destroyed.push(region_id);
                     }
                     self.regions.release_destroying(region_id);
                 }
+                AfterSync::QueueTombstone(region_id) => merged.push(region_id),
                 AfterSync::FinishDiscard(region_id) => self.regions.release_destroying(region_id),
                 AfterSync::RestartAsSoleVoter(region, applied) => {
                     self.restart_as_sole_voter(region, applied)?;
@@ -731,7 +733,7 @@ impl<A> Store<A> {
         }
 
         if !batch.is_empty() {
-            self.tombstones.add(destroyed, self.cx.log.append(batch)?);
+            self.tombstones.add(merged, self.cx.log.append(batch)?);
             self.cx.out.push(Output::MaintainLog);
         }
         Ok(())

@@ -1,13 +1,14 @@
-//! Compacts old tombstones, so that a store's metadata does not grow with each region it ever had.
+//! Compacts the old tombstones of merged regions, so that a store's metadata does not grow with each
+//! region that it ever had.
 //!
 //! A tombstone keeps a late message from recreating a destroyed peer, which would have forgotten its
 //! votes. No message is too late for that, so the store must remember the region for good. But one
 //! bit suffices. A [`Chunk`] has these bits for 256 consecutive region IDs, and a bound on the IDs of
-//! their destroyed peers. A peer that is added later has a higher ID.
+//! their destroyed peers.
 //!
-//! The bound can rise past a new learner's ID before its first snapshot arrives. The scheduler then
-//! gives up that learner, and adds another. An installed snapshot clears the bit, so the bound never
-//! locks out a voter.
+//! That bound can rise past the ID of a newer peer, and would then lock it out. A region that has
+//! only moved away may return, so it keeps its whole tombstone. A merged region returns only through
+//! unsafe recovery, and its first snapshot then clears the bit.
 //!
 //! Only a whole tombstone tells other stale peers of their removal, so the newest ones stay. After
 //! that, a stale peer learns of its removal from the scheduler.
@@ -31,7 +32,7 @@ const BATCH_MAX: usize = 256;
 /// The tombstones of a store that are not compacted yet.
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones {
-    /// The regions whose peers and logs are gone, oldest first.
+    /// The merged regions whose peers and logs are gone, oldest first.
     queue: VecDeque<RegionId>,
     /// The log batch that removed the newest of these logs.
     last_removal: Ticket,

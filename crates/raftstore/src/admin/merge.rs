@@ -286,6 +286,7 @@ impl<A> Store<A> {
         let applied = self.stop_peer(source.id).map(|peer| peer.applied).unwrap_or_default();
         self.regions.reserve_destroying(source.id, vec![source.range.clone()], applied);
         self.after_sync.push(AfterSync::FinishDestroy(source.id));
+        self.after_sync.push(AfterSync::QueueTombstone(source.id));
         self.after_sync.push(AfterSync::DeleteSnapshot(source.id, applied));
 
         if !self.cx.peers.contains_key(&target.id) {

@@ -226,6 +226,7 @@ impl<A> Store<A> {
             .filter(|record| record.state == PeerState::Normal)
             .map(|record| &record.region)
             .collect();
+        self.queue_merged_tombstones(&records, &live_regions);
 
         for record in &records {
             let region = &record.region;
@@ -251,6 +252,22 @@ impl<A> Store<A> {
             self.sweep();
         }
         Ok(())
+    }
+
+    /// Lets the tombstones be compacted whose logs are gone, and whose keys a live region has taken.
+    fn queue_merged_tombstones(&mut self, records: &[state::RegionState], live: &[&Region]) {
+        let mut live = live.to_vec();
+        live.sort_unstable_by_key(|region| &region.range.start);
+
+        let is_merged = |record: &&state::RegionState| {
+            let region = &record.region;
+            let after = live.partition_point(|other| other.range.start <= region.range.start);
+            record.state == PeerState::Tombstone
+                && live[..after].last().is_some_and(|owner| supersedes(owner, region))
+                && self.cx.log.bounds(region.id.0).is_none()
+        };
+        let merged = records.iter().filter(is_merged).map(|record| record.region.id);
+        self.tombstones.add(merged, self.cx.log.durable());
     }
 
     /// Resumes the merge in which a restored peer takes part.
@@ -294,10 +311,7 @@ impl<A> Store<A> {
 
     /// Removes the log of a tombstoned region, unless the log belongs to a newer peer.
     fn remove_tombstone_log(&mut self, region: &Region, snapshots: &Snapshots) -> Result<()> {
-        let Some(bounds) = self.cx.log.bounds(region.id.0) else {
-            self.tombstones.add([region.id], self.cx.log.durable());
-            return Ok(());
-        };
+        let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
         if bounds.base_index < FIRST_INDEX {
             // The log holds only the votes of a newer, uninitialized peer. Keep it.
             return Ok(());
@@ -316,7 +330,7 @@ impl<A> Store<A> {
 
         let mut batch = LogBatch::new();
         batch.remove(region.id.0);
-        self.tombstones.add([region.id], self.cx.log.append(batch)?);
+        self.cx.log.append(batch)?;
         Ok(())
     }
 

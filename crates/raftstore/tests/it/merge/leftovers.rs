@@ -177,3 +177,24 @@ fn compacted_tombstone_still_keeps_the_source_from_returning() {
     assert!(!creates(destroyed));
     assert!(creates(Peer { id: PeerId(9000), ..destroyed }));
 }
+
+#[test]
+fn restart_compacts_the_tombstones_of_earlier_merges() {
+    let mut pair = Pair::new(1);
+    let source = pair.source.id;
+    let has_tombstone = |pair: &Pair| {
+        let snapshot = pair.nodes[&THIRD].engine.snapshot().unwrap();
+        state::region_state(&*snapshot, source).unwrap().is_some()
+    };
+    pair.begin();
+    pair.expect_merged("old");
+    ticks(&mut pair, 50);
+    must_put(&mut pair, "b", "syncs the log");
+    ticks(&mut pair, 50);
+    assert!(has_tombstone(&pair));
+
+    pair.config.tombstones_max = 0;
+    pair.crash(THIRD);
+    pair.start(THIRD);
+    pair.until("the tombstone is compacted", |pair| !has_tombstone(pair));
+}
