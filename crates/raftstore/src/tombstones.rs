@@ -50,9 +50,12 @@ impl Tombstones {
     /// Has the applier compact the oldest tombstones beyond the limit.
     pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>) {
         let excess = self.queue.len().saturating_sub(cx.config.tombstones_max);
-        // After a crash, only the whole tombstone could tell that a remaining log is obsolete.
-        if excess == 0 || cx.log.durable() < self.last_removal || !cx.engine.has_space_to_flush() {
+        if excess == 0 || !cx.engine.has_space_to_flush() {
             return;
+        }
+        // After a crash, only the whole tombstone could tell that a remaining log is obsolete.
+        if cx.log.durable() < self.last_removal {
+            return cx.out.push(Output::SyncLog);
         }
 
         let is_gone = |id: &RegionId| !cx.peers.contains_key(id) && cx.log.bounds(id.0).is_none();
