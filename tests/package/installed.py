@@ -33,6 +33,8 @@ def install(package, root):
         target = root / library.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(library, target)
+        # Without this machine's ld.so.cache, the loader searches only the standard directories.
+        shutil.copy(library, root / "usr/lib")
 
 
 def services(root, checks):
