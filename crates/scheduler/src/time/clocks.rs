@@ -83,10 +83,12 @@ impl Survey {
         self.clocks.iter().filter(|clock| clock.abs_diff(time) <= tolerance).count() >= self.quorum
     }
 
-    /// Returns `reference`, or a time that has certainly passed if no machine is close to it. It is
-    /// then only TSO time, which a recovery may have moved ahead by minutes.
+    /// Returns `reference` if two machines are close to it, or the only one that has reported.
+    /// Otherwise, returns a time that has certainly passed. The reference may then be one wrong
+    /// clock, or TSO time that a recovery has moved ahead by minutes.
     fn expiry_time(&self, reference: Duration) -> Duration {
-        if self.clocks.iter().any(|clock| clock.abs_diff(reference) <= TSO_WINDOW) {
+        let close = self.clocks.iter().filter(|clock| clock.abs_diff(reference) <= TSO_WINDOW);
+        if close.count() >= self.clocks.len().clamp(1, 2) {
             return reference;
         }
         // No store's clock agrees with the result, so no store computes a deadline from it.
