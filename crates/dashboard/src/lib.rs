@@ -4,11 +4,12 @@
 //! without JavaScript, except for its charts. `assets/live.js` fetches the page again every two
 //! seconds and patches the differences into the document.
 //!
-//! The crate knows nothing about the scheduler. It reads everything from a [`model::Source`], and
-//! leaves access control to its caller.
+//! The pages know nothing about the scheduler. They read everything from a [`model::Source`], which
+//! the module `collector` implements.
 #![forbid(unsafe_code)]
 
 mod assets;
+mod collector;
 pub mod model;
 mod pages;
 mod region_map;
@@ -29,13 +30,15 @@ use axum::{
 };
 use model::Source;
 
+pub use collector::start;
+
 /// Allows only the dashboard's own files. Inline scripts, inline styles and framing are blocked.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
      img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; \
      frame-ancestors 'none'";
 
 /// Builds the routes at and below `/dashboard`.
-pub fn router(source: Arc<dyn Source>) -> Router {
+fn router(source: Arc<dyn Source>) -> Router {
     Router::new()
         .route("/dashboard", get(pages::overview::show))
         .route("/dashboard/", get(async || Redirect::temporary("/dashboard")))

@@ -365,8 +365,8 @@ impl fmt::Debug for Pacer {
 
 #[cfg(test)]
 mod tests {
-    use eventually::eventually_blocking;
     use runtime::sim::SimClock;
+    use testkit::eventually_blocking;
 
     use super::*;
 

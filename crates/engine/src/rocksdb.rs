@@ -692,11 +692,7 @@ mod tests {
         // Reopening resets the disk space reserve to its default, so the deferred compaction can
         // run.
         let engine = open(dir.path());
-        eventually::eventually_blocking(
-            "L0 is compacted",
-            || l0_files(&engine),
-            |files| *files != 8,
-        );
+        testkit::eventually_blocking("L0 is compacted", || l0_files(&engine), |files| *files != 8);
         let found = engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap();
         assert_eq!(found, vec![7; 1000]);
     }

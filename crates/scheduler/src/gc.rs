@@ -25,7 +25,7 @@ mod time_step;
 
 use std::time::Duration;
 
-use etcd_state::Etcd;
+use crate::etcd::Etcd;
 use types::{Bytes, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX};
 
 use crate::{Error, Now, Record, Result, extension::Settings};

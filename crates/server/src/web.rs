@@ -16,7 +16,7 @@ pub(crate) fn mount(
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> Router {
-    let dashboard = dashboard_server::start(config, pd, process, tasks);
+    let dashboard = dashboard::start(config, pd, process, tasks);
     dashboard.merge(data_api::router(config, Box::new(ApiHost(pd.clone())), process))
 }
 

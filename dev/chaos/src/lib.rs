@@ -8,7 +8,7 @@
 //! | area | modules |
 //! |---|---|
 //! | test run | [`run`], [`report`] |
-//! | nodes | `launcher::cluster`, [`testkit::network`], [`disks`], [`disk`] |
+//! | nodes | `testkit::cluster`, [`testkit::network`], [`disks`], [`disk`] |
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
 //! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
 //! | region merge | [`merges`], `emptied` |

@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-pub use launcher::process::{tinykv_command, unprivileged_command};
+pub use crate::process::{tinykv_command, unprivileged_command};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::patient;

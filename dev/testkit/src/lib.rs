@@ -5,17 +5,28 @@
 //! | nodes | [`cluster`], [`process`], [`network`], [`address`] |
 //! | clients | [`patient`], [`wire`], [`http`], [`command`] |
 //! | workloads | [`bank`] |
+//! | waits | [`eventually`], [`WithDeadline`] |
 //!
 //! The modules that manage nodes return errors, because the chaos harness reports them. The other
 //! helpers panic on a failure that no test expects. This crate does not link the server.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
+pub mod address;
+#[cfg(feature = "clients")]
 pub mod bank;
+pub mod cluster;
+#[cfg(feature = "clients")]
 pub mod command;
+#[cfg(feature = "clients")]
 pub mod http;
+#[cfg(feature = "clients")]
 pub mod network;
+#[cfg(feature = "clients")]
 pub mod patient;
+pub mod process;
+mod wait;
+#[cfg(feature = "clients")]
 pub mod wire;
 
 use std::{
@@ -26,8 +37,8 @@ use std::{
     thread,
 };
 
-pub use launcher::{address, cluster, process};
 use rustix::io::Errno;
+pub use wait::{WithDeadline, eventually, eventually_blocking};
 
 /// A future that is compiled once, in this crate. Every test binary that awaits an `async fn` would
 /// compile its body again.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use client::{AmbiguousWrites, CallOptions, Client, Options};
 
-/// The timeout of one call or command. It is half of the deadline of [`eventually`], so that a wait
+/// The timeout of one call or command. It is half of the deadline of [`eventually`](crate::eventually), so that a wait
 /// survives a probe that times out.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 

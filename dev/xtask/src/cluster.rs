@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use launcher::cluster::{self, NodeId};
 use tempfile::TempDir;
+use testkit::cluster::{self, NodeId};
 
 use crate::run::cache;
 

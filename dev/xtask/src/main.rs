@@ -8,7 +8,7 @@
 //! - `package` builds the release packages.
 //! - `exercise` prepares an exercise of the course.
 //!
-//! This crate links only `launcher`. It runs the product through cargo and the binaries, as a user
+//! This crate links only `testkit`. It runs the product through cargo and the binaries, as a user
 //! would.
 #![forbid(unsafe_code)]
 

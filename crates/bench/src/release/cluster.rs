@@ -16,11 +16,11 @@ use std::{
 };
 
 use client::{CertificateFiles, Security};
-use launcher::{
+use tempfile::TempDir;
+use testkit::{
     cluster::{self, ClusterLaunch, NodeId},
     process::tinykv_command,
 };
-use tempfile::TempDir;
 
 use super::{delay, pd::Pd};
 use crate::{error::Error, generator::children::warn_if_in_memory};

@@ -101,7 +101,7 @@ impl Liveness {
 mod tests {
     use std::future::{pending, ready};
 
-    use eventually::eventually;
+    use testkit::eventually;
     use tokio::sync::oneshot;
 
     use super::*;

@@ -12,8 +12,8 @@ use client::{
     AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, StoreState,
     TimeToLive, scheduler::Scheduler,
 };
-use eventually::eventually;
 use proto::kvrpcpb::CommandPri;
+use testkit::eventually;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},

@@ -13,8 +13,8 @@ mod violations;
 
 use std::{collections::BTreeMap, fs, ops::Range};
 
-use eventually::eventually_blocking;
 use runtime::Rng;
+use testkit::eventually_blocking;
 
 use super::{compactor::Step, *};
 use crate::{

@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
-use eventually::eventually_blocking;
 use runtime::Rng;
+use testkit::eventually_blocking;
 
 use super::*;
 use crate::MemoryEngine;

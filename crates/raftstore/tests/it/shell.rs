@@ -15,7 +15,6 @@ use std::{
 };
 
 use engine::{ColumnFamily, Engine, MemoryEngine, Snapshot};
-use eventually::eventually_blocking;
 use raft_log::RaftLog;
 use raftstore::{
     PeerView, RegionReport, StoreConfig, StoreMessage,
@@ -26,6 +25,7 @@ use raftstore::{
     testing::{KvMachine, command, put},
 };
 use runtime::{Fs, Rng, real::RealClock, sim::SimFs};
+use testkit::eventually_blocking;
 use types::{
     Bytes, Cf, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionError, RegionId,
     StoreId, TimeStamp, sync::Mutex,

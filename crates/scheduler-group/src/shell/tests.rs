@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
-use eventually::eventually_blocking;
 use runtime::sim::{SimClock, SimFs};
 use scheduler::{ClusterConfig, Instruction, Record, RegionInfo, Store, StoreFilter, StoreStats};
+use testkit::eventually_blocking;
 use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
 use super::*;

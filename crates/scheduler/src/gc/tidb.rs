@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible};
 
-use etcd_state::Etcd;
+use crate::etcd::Etcd;
 use types::{Bytes, TimeStamp, barrier::BarrierName};
 
 use super::Gc;

@@ -1,4 +1,4 @@
-//! Serves the etcd API. The crate `etcd-state` evaluates the requests, and this module commits
+//! Serves the etcd API. [`crate::etcd`] evaluates the requests, and this module commits
 //! their changes. A lease renewal writes no record.
 //!
 //! Every response depends on the last change, including the events for watchers. No client sees a
@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use etcd_state::{
+use crate::etcd::{
     Change, Changes, KeyValue, LeaseId, LeaseStatus, Outcome, Rejection, Reply, Revision, Tenant,
     Txn,
 };
@@ -24,7 +24,7 @@ impl Scheduler {
     }
 
     /// Returns the size of the keys and values, as charged against
-    /// [`etcd_state::limits::DATA_BYTES_MAX`].
+    /// [`crate::etcd::limits::DATA_BYTES_MAX`].
     pub fn etcd_data_bytes(&self) -> usize {
         self.etcd.data_bytes()
     }
@@ -67,7 +67,7 @@ impl Scheduler {
         })
     }
 
-    /// Returns a batch of events from revision `first` on, for [`etcd_state::Watchers::feed`].
+    /// Returns a batch of events from revision `first` on, for [`crate::etcd::Watchers::feed`].
     ///
     /// # Errors
     /// Returns the same errors as [`etcd_txn`](Scheduler::etcd_txn).

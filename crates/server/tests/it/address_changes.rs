@@ -7,10 +7,10 @@ use std::{
 };
 
 use client::{Client, scheduler::Scheduler};
-use eventually::eventually;
 use futures_util::future::join_all;
 use server::{Config, Roles, Server};
 use tempfile::TempDir;
+use testkit::eventually;
 use testkit::patient;
 use types::ClusterId;
 

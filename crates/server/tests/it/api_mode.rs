@@ -3,10 +3,10 @@
 
 use client::{Client, KeyLayout};
 use engine::data_dir;
-use eventually::eventually;
 use futures_util::future::join_all;
 use runtime::real::RealFs;
 use server::{Config, Roles, Server, StartError, config::ApiModeSource};
+use testkit::eventually;
 use testkit::patient;
 use types::{ApiMode, Code};
 

@@ -17,7 +17,6 @@ mod transactions;
 use std::path::Path;
 
 use client::{CertificateFiles, Client, Options, Security, dial::Dialer, shell::http::send};
-use eventually::{WithDeadline, eventually};
 use http_body_util::Full;
 use proto::{
     kvrpcpb::{ApiVersion, Context, Mutation, PrewriteRequest, ScanLockRequest},
@@ -25,6 +24,7 @@ use proto::{
     tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
 use server::{Config, Roles, Server};
+use testkit::{WithDeadline, eventually};
 use testkit::{patient, wire};
 use tls::authority::Purpose;
 use tonic::{Request, Status, body::Body, transport::Channel};

@@ -6,12 +6,12 @@ use client::{
     Changes, Client,
     changes::{Change, Cursor, Digest, Event, FeedOptions, Start},
 };
-use eventually::WithDeadline;
 use proto::kvrpcpb::{
     DeleteRangeRequest, FlashbackToVersionRequest, Op, PrepareFlashbackToVersionRequest,
     UnsafeDestroyRangeRequest,
 };
 use server::Server;
+use testkit::WithDeadline;
 use testkit::{patient, wire::mutation};
 use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange, TimeStamp};
 

@@ -4,7 +4,6 @@
 use std::{net::SocketAddr, time::Duration};
 
 use client::{Client, scheduler::Scheduler};
-use eventually::eventually;
 use futures_util::future::LocalBoxFuture;
 use proto::{
     kvrpcpb,
@@ -12,6 +11,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::eventually;
 use testkit::{
     http::http,
     wire::{self, Pd, Txn},

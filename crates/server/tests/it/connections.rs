@@ -9,7 +9,6 @@ use std::{
     },
 };
 
-use eventually::WithDeadline;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -21,6 +20,7 @@ use proto::{
         batch_commands_response::response::Cmd as Reply,
     },
 };
+use testkit::WithDeadline;
 use testkit::wire;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -3,7 +3,6 @@
 
 mod cache;
 
-use eventually::{WithDeadline, eventually};
 use prost::Message as _;
 use proto::{
     coprocessor::{KeyRange, Request, Response, StoreBatchTask},
@@ -18,6 +17,7 @@ use proto::{
     },
 };
 use server::{Config, Server, config::ByteSize};
+use testkit::{WithDeadline, eventually};
 use testkit::{
     patient,
     wire::{self, Txn},

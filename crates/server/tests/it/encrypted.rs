@@ -4,7 +4,6 @@
 use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
 use client::{CertificateFiles, Client, Error, Options, Security, dial::Dialer, shell::http::send};
-use eventually::eventually;
 use proto::{
     pdpb::{self, pd_client::PdClient},
     tikvpb::tikv_client::TikvClient,
@@ -12,6 +11,7 @@ use proto::{
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
+use testkit::eventually;
 use testkit::{address::unused_address, http::http, patient, wire};
 use tls::{
     Grant, Role,

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use eventually::{WithDeadline, eventually};
 use futures_util::{StreamExt, stream};
 use proto::{
     etcdserverpb::{
@@ -16,6 +15,7 @@ use proto::{
     pdpb,
 };
 use server::Server;
+use testkit::{WithDeadline, eventually};
 use tonic::{Code, Status, Streaming, transport::Channel};
 use types::ApiMode;
 

@@ -1,11 +1,11 @@
 //! Tests request forwarding between stores, which clients use when they cannot reach the target
 //! store directly.
 
-use eventually::WithDeadline;
 use proto::tikvpb::{
     batch_commands_request::request::Cmd as Command,
     batch_commands_response::response::Cmd as Reply, tikv_client::TikvClient,
 };
+use testkit::WithDeadline;
 use testkit::wire;
 use tonic::{Code, Request};
 use types::ApiMode;

@@ -1,6 +1,5 @@
 //! End-to-end tests of the ingest service, which call it as TiDB does.
 
-use eventually::WithDeadline;
 use proto::{
     import_sstpb::{
         DuplicateDetectRequest, MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest,
@@ -10,6 +9,7 @@ use proto::{
     kvrpcpb::{ApiVersion, Context, SplitRegionRequest},
 };
 use server::Server;
+use testkit::WithDeadline;
 use testkit::wire;
 use tonic::transport::Channel;
 use types::{ApiMode, Bytes, key};

@@ -3,7 +3,6 @@
 
 mod shared;
 
-use eventually::{WithDeadline, eventually};
 use proto::{
     deadlock::{
         DeadlockRequest, DeadlockRequestType, WaitForEntriesRequest, WaitForEntry,
@@ -17,6 +16,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use testkit::wire;
+use testkit::{WithDeadline, eventually};
 use tonic::transport::Channel;
 use types::{ApiMode, Bytes, key};
 

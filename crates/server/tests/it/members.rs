@@ -4,9 +4,9 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use client::scheduler::Scheduler;
-use eventually::eventually;
 use proto::{internal::SyncSettingsRequest, pdpb};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
+use testkit::eventually;
 use testkit::{address::unused_address, http::http};
 use tonic::Code;
 

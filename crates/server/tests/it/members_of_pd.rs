@@ -18,9 +18,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Options, scheduler::Scheduler};
-use eventually::{WithDeadline, eventually};
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
+use testkit::{WithDeadline, eventually};
 use testkit::{
     http::{http, send_http},
     patient,

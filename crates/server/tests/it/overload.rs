@@ -1,6 +1,5 @@
 //! Tests what clients and operators see of an overloaded store.
 
-use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
         BatchRollbackRequest, Context, Mutation, PrewriteRequest, PrewriteResponse,
@@ -15,6 +14,7 @@ use proto::{
 };
 use server::Server;
 use testkit::http::http;
+use testkit::{WithDeadline, eventually};
 use tonic::transport::Channel;
 use types::{ApiMode, Bytes, marks::set_mutant};
 

@@ -10,7 +10,6 @@ mod unsupported;
 use std::time::Duration;
 
 use crate::common::{cluster, dial, header, pd};
-use eventually::WithDeadline;
 use proto::{
     etcdserverpb::{self, cluster_client::ClusterClient, kv_client::KvClient},
     health::{
@@ -21,6 +20,7 @@ use proto::{
     pdpb,
 };
 use server::Server;
+use testkit::WithDeadline;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use types::ApiMode;

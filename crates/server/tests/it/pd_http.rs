@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
+use testkit::eventually;
 use testkit::http::http;
 use types::{ApiMode, Code, limits};
 

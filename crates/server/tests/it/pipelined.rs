@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use client::Client;
-use eventually::eventually;
 use proto::kvrpcpb::{
     BroadcastTxnStatusRequest, BufferBatchGetRequest, FlushRequest, KeyError, Mutation, Op,
     ScanLockRequest, StoreSafeTsRequest, TxnHeartBeatRequest, TxnStatus,
 };
 use server::{Config, Server};
+use testkit::eventually;
 use testkit::{
     patient,
     wire::{self, Txn, mutation},

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use eventually::{WithDeadline, eventually};
 use proto::{eraftpb::ConfChangeType, metapb, pdpb, pdpb::pd_client::PdClient};
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::{WithDeadline, eventually};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Streaming, transport::Channel};

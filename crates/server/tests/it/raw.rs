@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use eventually::WithDeadline;
 use proto::{
     kvrpcpb::{
         self, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRangeRequest, RawGetRequest,
@@ -18,6 +17,7 @@ use proto::{
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
 use server::Config;
+use testkit::WithDeadline;
 use testkit::wire;
 use types::{ApiMode, Bytes, parse::ByteSize};
 

@@ -1,12 +1,12 @@
 //! Tests that short reads run inline on the connection's thread, and that long reads move to the
 //! read pool.
 
-use eventually::eventually;
 use proto::kvrpcpb::{
     BatchGetRequest, KvPair, Op, RawBatchDeleteRequest, RawBatchPutRequest, RawScanRequest,
     ScanRequest,
 };
 use server::config::EngineKind;
+use testkit::eventually;
 use testkit::wire::{self, Txn};
 use types::{ApiMode, Bytes, parse::ByteSize};
 

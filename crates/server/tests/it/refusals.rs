@@ -2,10 +2,10 @@
 
 use std::convert::Infallible;
 
-use eventually::WithDeadline as _;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use testkit::WithDeadline as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

@@ -2,9 +2,9 @@
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
-use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
+use testkit::eventually;
 use testkit::{address::unused_address, http::http};
 use tokio::{net::TcpSocket, time::timeout};
 use types::Code;

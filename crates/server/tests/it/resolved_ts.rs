@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use client::{Client, Direction};
-use eventually::eventually;
 use server::Server;
+use testkit::eventually;
 use testkit::{http::http, patient};
 use types::{ApiMode, Cf, KeyRange};
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use client::scheduler::Scheduler;
-use eventually::WithDeadline;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use proto::{
@@ -19,6 +18,7 @@ use proto::{
     },
 };
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::WithDeadline;
 use tonic::{Code, Status, Streaming, transport::Channel};
 use types::ApiMode;
 

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use eventually::eventually;
 use proto::pdpb;
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::eventually;
 use testkit::{address::unused_address, wire};
 
 use crate::common::{context, header, pd, tikv};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
 use server::{Config, Roles, Server, config::EngineKind};
 use storage::RaftHandle;
+use testkit::eventually;
 use testkit::{
     address::unused_address,
     http::{http, send_http},

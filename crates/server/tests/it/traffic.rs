@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use client::{Client, Pair};
-use eventually::eventually;
 use futures_util::future::join_all;
 use proto::pdpb;
 use serde_json::Value;
 use server::{Config, Server};
+use testkit::eventually;
 use testkit::{http::http, patient};
 use types::{ApiMode, KeyRange, key};
 

@@ -8,7 +8,6 @@ mod tidb;
 
 use std::time::Duration;
 
-use eventually::eventually;
 use proto::{
     kvrpcpb::{
         self, BatchGetRequest, GcRequest, MvccGetByKeyRequest, Op, PrewriteRequest, ScanLockRequest,
@@ -17,6 +16,7 @@ use proto::{
 };
 use server::{Config, Server, config::EngineKind};
 use storage::GcPass;
+use testkit::eventually;
 use testkit::wire::{self, Txn, mutation};
 use tonic::Code;
 use types::{ApiMode, TimeStamp};

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use client::{Client, WatchEvent, WatchOptions, WatchStart};
-use eventually::{WithDeadline as _, eventually};
 use proto::{
     internal::{EndTransactionRequest, store_monitor_client::StoreMonitorClient},
     kvrpcpb::{self, CleanupRequest, FlushRequest, PessimisticLockRequest, PrewriteRequest},
 };
 use server::Server;
+use testkit::{WithDeadline as _, eventually};
 use testkit::{
     http::http,
     patient,

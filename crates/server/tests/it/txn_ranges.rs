@@ -1,6 +1,5 @@
 //! End-to-end tests of range operations: `KvDeleteRange`, `UnsafeDestroyRange` and `SplitRegion`.
 
-use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
         self, DeleteRangeRequest, Op, SplitRegionRequest, SplitRegionResponse,
@@ -10,6 +9,7 @@ use proto::{
         batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Reply,
     },
 };
+use testkit::{WithDeadline, eventually};
 use testkit::{
     patient,
     wire::{self, mutation},

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
 use proto::{
     kvrpcpb::{
         self, BatchGetRequest, GetResponse, Op, PrewriteRequest, ScanRequest, StoreSafeTsRequest,
@@ -14,6 +13,7 @@ use proto::{
 };
 use server::Server;
 use storage::GcPass;
+use testkit::eventually;
 use testkit::{
     http::http,
     wire::{self, mutation},

@@ -10,9 +10,9 @@ use std::{
 };
 
 use engine::MemoryEngine;
-use eventually::eventually_blocking;
 use runtime::{Rng, sim::SimFs};
 use storage::{Proposal, StorageOptions, Swapped};
+use testkit::eventually_blocking;
 use types::{ApiMode, Bytes, RequestContext};
 
 use crate::support::{Store, bytes, pair};

@@ -2,9 +2,9 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use eventually::eventually_blocking;
 use raftstore::{SplitChild, shell::TickTimes, store::RequestKind};
 use storage::{DataVersion, TxnWrite};
+use testkit::eventually_blocking;
 use txn::{
     commands::{Commit, DeleteKeys, Gc, Ingest, Mutation, Prewrite},
     flashback::Flashback,

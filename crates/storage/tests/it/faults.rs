@@ -13,10 +13,10 @@ use std::{
 };
 
 use engine::{Engine, WriteBatch};
-use eventually::eventually_blocking;
 use raftstore::store::DiskSpace;
 use runtime::Rng;
 use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageOptions};
+use testkit::eventually_blocking;
 use txn::commands::{
     BatchRollback, Commit, Mutation, MutationOp, PessimisticKey, PessimisticLock, Prewrite,
     TxnHeartBeat,

@@ -260,7 +260,7 @@ fn resolved_ts_does_not_pass_an_ingest_that_is_not_applied_yet() {
     store.storage.resolve(1 << 32, TimeStamp(100)).unwrap();
     let resolved_ts = || store.storage.resolved_ts(&KeyRange::all());
     let resolved_ts =
-        eventually::eventually_blocking("a resolved timestamp", resolved_ts, |ts| ts.0 > 0);
+        testkit::eventually_blocking("a resolved timestamp", resolved_ts, |ts| ts.0 > 0);
     assert_eq!(resolved_ts, TimeStamp(29));
     assert_eq!(store.storage.check_regions(&check).until, TimeStamp(29));
 

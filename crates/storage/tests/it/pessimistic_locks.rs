@@ -380,7 +380,7 @@ fn split(store: &Store, at: &str) {
 
     let leaders =
         || store.storage.raft().views().all().iter().filter_map(|it| it.leader_term).count();
-    eventually::eventually_blocking("both regions have a leader", leaders, |count| *count == 2);
+    testkit::eventually_blocking("both regions have a leader", leaders, |count| *count == 2);
 }
 
 fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {

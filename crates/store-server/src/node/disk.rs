@@ -403,8 +403,8 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use engine::MemoryEngine;
-    use eventually::eventually_blocking;
     use runtime::sim::{SimClock, SimFs};
+    use testkit::eventually_blocking;
 
     use super::*;
 

@@ -4,7 +4,6 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use config::{Config, EngineKind, StopCause};
-use eventually::eventually;
 use raftstore::store::RequestKind;
 use rpc::{
     net::{acceptor::Access, listen::Phase},
@@ -12,6 +11,7 @@ use rpc::{
 };
 use scheduler::{Change, DispatchedStep, Instruction, PeerChange, PeerChangeKind};
 use scheduler_server::SchedulerNode;
+use testkit::eventually;
 use tokio::{sync::mpsc, task::JoinSet};
 use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp, sync::Mutex};
 
@@ -67,7 +67,7 @@ impl TestScheduler {
 /// Returns the configuration of an in-memory scheduler, which can restart on its address.
 fn config() -> Config {
     let mut config = Config::default();
-    config.scheduler.addr = launcher::address::unused_address().unwrap().to_string();
+    config.scheduler.addr = testkit::address::unused_address().unwrap().to_string();
     config.storage.engine = EngineKind::Memory;
     config
 }

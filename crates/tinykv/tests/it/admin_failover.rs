@@ -4,8 +4,8 @@
 use std::{path::Path, time::Duration};
 
 use client::shell::http;
-use eventually::eventually;
 use serde_json::Value;
+use testkit::eventually;
 use testkit::{
     address::unused_address,
     command::{Running, command, output},

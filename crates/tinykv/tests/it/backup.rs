@@ -19,13 +19,13 @@ use backup::{
     Repository, RestoreOptions, RestoreSummary, Storage, Target, back_up, prune, restore, verify,
 };
 use client::{Client, Pair, Security, TimeToLive, dial::Dialer, scheduler::Scheduler};
-use eventually::eventually;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use proto::{
     kvrpcpb::UnsafeDestroyRangeRequest, pdpb::UpdateGcSafePointRequest,
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::fs::FileLock;
+use testkit::eventually;
 use testkit::{command::run_with_input, patient};
 use tinykv::{ApiMode, Cf, Cluster};
 use types::{Bytes, Code, KeyRange};

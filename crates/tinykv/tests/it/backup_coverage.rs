@@ -13,12 +13,12 @@ use client::{
     dial::Dialer,
     wire::{epoch_to_proto, peer_to_proto},
 };
-use eventually::eventually;
 use proto::{
     kvrpcpb::{self as pb, ApiVersion},
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::Rng;
+use testkit::eventually;
 use testkit::{patient, wire};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;

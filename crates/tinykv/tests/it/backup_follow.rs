@@ -12,10 +12,10 @@ use backup::{
 };
 use client::{Client, Keyspace, Pair, TimeToLive, scheduler::Scheduler};
 use encryption::MasterKeys;
-use eventually::eventually;
 use futures_util::future::BoxFuture;
 use proto::pdpb::UpdateGcSafePointRequest;
 use serde_json::Value;
+use testkit::eventually;
 use tinykv::{ApiMode, Cf};
 use types::{KeyRange, TimeStamp};
 

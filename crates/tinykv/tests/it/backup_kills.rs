@@ -15,8 +15,8 @@ use std::{
 
 use backup::{LocalStorage, Progress, Repository, verify};
 use client::{Client, Pair, TxnClient};
-use eventually::eventually;
 use runtime::Rng;
+use testkit::eventually;
 use testkit::{
     bank::{ACCOUNTS, TOTAL, Transfer, account, create_accounts, total},
     cluster::{Cluster, ClusterLaunch},

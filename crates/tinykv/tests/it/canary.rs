@@ -10,9 +10,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eventually::eventually_blocking;
 use server::config::{Base, Compression, Sources, load};
 use testkit::command::output;
+use testkit::eventually_blocking;
 use tinykv::{Cluster, Config, Db, Key};
 use types::{Code, KeyRange};
 

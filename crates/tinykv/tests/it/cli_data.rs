@@ -6,8 +6,8 @@ mod shell;
 
 use std::{path::Path, process::Command};
 
-use eventually::eventually_blocking;
 use testkit::command::{command, run_with_input};
+use testkit::eventually_blocking;
 use tinykv::{ApiMode, Cluster};
 
 struct Fixture {

@@ -6,8 +6,8 @@ mod relay;
 use std::{cell::Cell, time::Duration};
 
 use client::{AmbiguousWrites, Client, Options};
-use eventually::eventually;
 use futures_util::future::join_all;
+use testkit::eventually;
 use testkit::patient;
 use tinykv::{Cluster, KeyRange, Node};
 use types::Code;

@@ -95,7 +95,7 @@ async fn leaked_streams_are_rejected_and_starve_no_other_client() {
         }
     }
     let ends = batches.iter_mut().map(|batch| Box::pin(batch.get_mut().message()));
-    let first_end = eventually::WithDeadline::with_deadline(futures_util::future::select_all(ends));
+    let first_end = testkit::WithDeadline::with_deadline(futures_util::future::select_all(ends));
     assert!(first_end.await.0.is_err());
 
     addresses::run(root.path(), &format!("put --txn key value -e {scheduler}"));

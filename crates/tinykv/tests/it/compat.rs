@@ -82,7 +82,7 @@ impl Sample {
         let address = cluster.endpoints()[0].parse().ok();
         let get = || block_on(http(address, "GET", "/pd/api/v1/config/rules", ""));
         let (_, rules) =
-            eventually::eventually_blocking("a leader responds", get, |(status, _)| *status == 200);
+            testkit::eventually_blocking("a leader responds", get, |(status, _)| *status == 200);
 
         let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(parse(&rules), parse(&self.read("v2x3.rules")));

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use client::shell::http;
-use eventually::{WithDeadline, eventually};
 use serde_json::Value;
+use testkit::{WithDeadline, eventually};
 use tinykv::Cluster;
 use types::ApiMode;
 

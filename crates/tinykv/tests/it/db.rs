@@ -3,8 +3,8 @@
 
 use std::{sync::Barrier, thread};
 
-use eventually::eventually_blocking;
 use tempfile::TempDir;
+use testkit::eventually_blocking;
 use tinykv::{ApiMode, Batch, Bytes, Cluster, Db, Iter, Result, Snapshot, Transaction};
 use types::{
     Code,

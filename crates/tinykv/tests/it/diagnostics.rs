@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 
 use client::shell::http;
-use eventually::{eventually, eventually_blocking};
 use flate2::read::GzDecoder;
 use serde_json::Value;
 use testkit::command::{Running, command, output};
+use testkit::{eventually, eventually_blocking};
 use tinykv::Cluster;
 
 use crate::{

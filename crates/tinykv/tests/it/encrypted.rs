@@ -5,13 +5,13 @@
 use std::path::Path;
 
 use client::{CertificateFiles, Client, Security};
-use eventually::{eventually, eventually_blocking};
 use testkit::{
     block_on,
     cluster::{Cluster, ClusterLaunch, NodeId},
     command::{Running, command, output},
     patient,
 };
+use testkit::{eventually, eventually_blocking};
 use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
 

@@ -42,7 +42,7 @@ async fn assert_times_out<T: std::fmt::Debug>(
         assert_eq!(error.code(), Code::Timeout, "{error}");
         error.to_string()
     };
-    eventually::eventually(reason, fail, |text| text.contains(reason)).await;
+    testkit::eventually(reason, fail, |text| text.contains(reason)).await;
 }
 
 fn store_id(cluster: &Cluster, store: Node) -> StoreId {
@@ -252,7 +252,7 @@ async fn scheduler_transfer_to_a_crashed_member_fails() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
     let client = cluster.patient_client().await;
     let learners = async || client.learner_members().await.unwrap();
-    eventually::eventually("all members vote", learners, Vec::is_empty).await;
+    testkit::eventually("all members vote", learners, Vec::is_empty).await;
     let last = client.members().await.unwrap().iter().map(|member| member.id).max();
 
     cluster.patient_faults().crash(Node::Scheduler(3)).await.unwrap();

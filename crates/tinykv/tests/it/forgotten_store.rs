@@ -5,8 +5,8 @@ use client::{
     WatchEvent, WatchOptions,
     shell::{gc::LIFE_TIME_MIN, verify::Verifier},
 };
-use eventually::{WithDeadline as _, eventually, eventually_blocking};
 use testkit::command::{Running, output};
+use testkit::{WithDeadline as _, eventually, eventually_blocking};
 use tinykv::{Cluster, Key, KeyRange};
 
 use crate::{

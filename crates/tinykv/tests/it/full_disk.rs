@@ -4,7 +4,7 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
 use chaos::{disk::FileSystem, disks::Disks};
-use eventually::eventually_blocking;
+use testkit::eventually_blocking;
 use testkit::{
     block_on,
     cluster::{Addresses, Cluster, ClusterLaunch, NodeId},

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use client::{Security, shell::http};
-use eventually::{eventually, eventually_blocking};
 use proto::{
     etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient},
     pdpb::{self, pd_client::PdClient},
@@ -15,6 +14,7 @@ use testkit::{
     command::{Running, output},
     wire,
 };
+use testkit::{eventually, eventually_blocking};
 
 use crate::{
     embedded::Patient,

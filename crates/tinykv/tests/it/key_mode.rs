@@ -7,8 +7,8 @@ use std::{
 };
 
 use client::shell::http;
-use eventually::eventually_blocking;
 use testkit::command::shell;
+use testkit::eventually_blocking;
 use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node};
 use tokio::runtime::Runtime;
 use types::KeyMode;

@@ -4,9 +4,9 @@
 use std::{fs, path::Path, time::Duration};
 
 use client::shell::http;
-use eventually::{eventually, eventually_blocking};
 use serde_json::{Value, json};
 use testkit::command::{Running, output};
+use testkit::{eventually, eventually_blocking};
 use tinykv::{ApiMode, Cluster, KeyRange, Node};
 
 use crate::{

@@ -3,9 +3,9 @@
 
 use std::{fs, path::Path};
 
-use eventually::eventually_blocking;
 use serde_json::Value;
 use testkit::command::{Running, output};
+use testkit::eventually_blocking;
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 

@@ -8,8 +8,8 @@ use std::{
     thread,
 };
 
-use eventually::eventually_blocking;
 use testkit::command::{Running, output};
+use testkit::eventually_blocking;
 
 use self::Damage::*;
 use crate::unattended::{run, start};

@@ -7,8 +7,8 @@ use std::{path::Path, sync::Arc, time::Duration};
 use backup::{LocalStorage, Repository};
 use chaos::direct::{Regions, TXN, region_key};
 use client::{Client, Pair, RegionInfo, WatchEvent, WatchOptions, WatchStart, shell::http};
-use eventually::eventually;
 use serde_json::json;
+use testkit::eventually;
 use testkit::{
     bank::{ACCOUNTS, TOTAL, Transfer, account, create_accounts, total},
     cluster::{Addresses, Cluster, ClusterLaunch},

@@ -4,8 +4,8 @@
 use std::{path::Path, time::Duration};
 
 use client::{Security, shell::http};
-use eventually::eventually;
 use testkit::command::output;
+use testkit::eventually;
 use tinykv::{
     Cluster,
     Node::{self, Scheduler, Store},

@@ -3,7 +3,7 @@
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use client::{Error, TxnClient, error::Kind};
-use eventually::eventually;
+use testkit::eventually;
 use tinykv::{Cluster, Node};
 
 use crate::embedded::Patient;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use eventually::eventually;
+use testkit::eventually;
 use testkit::{
     address::unused_address,
     command::{Running, command, output},

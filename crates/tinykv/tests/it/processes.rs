@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use eventually::{WithDeadline, eventually_blocking};
 use proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     kvrpcpb::{RawGetRequest, RawGetResponse},
@@ -13,6 +12,7 @@ use proto::{
     tikvpb::{batch_commands_request::request::Cmd, tikv_client::TikvClient},
 };
 use rustix::process::Signal;
+use testkit::{WithDeadline, eventually_blocking};
 use testkit::{
     block_on,
     command::{Running, command, output},

@@ -8,8 +8,8 @@
 use std::{path::Path, time::Duration};
 
 use client::{Client, RawClient, TxnClient, shell::http};
-use eventually::eventually;
 use serde_json::Value;
+use testkit::eventually;
 use testkit::{
     cluster::{Cluster, ClusterLaunch, NodeId},
     patient,

@@ -11,9 +11,9 @@ use backup::{
     standby::{self, Notice},
 };
 use client::{Client, Keyspace, Pair, TimeToLive, shell::http};
-use eventually::eventually;
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::eventually;
 use tinykv::{ApiMode, Cluster};
 use types::{
     Code, KeyRange, TimeStamp,

@@ -3,8 +3,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use client::{CallOptions, Client, Options, Security, dial::Dialer, shell::http};
-use eventually::eventually;
 use proto::internal::{RegionOrder, store_recovery_client::StoreRecoveryClient};
+use testkit::eventually;
 use testkit::patient;
 use tinykv::{Cluster, ClusterBuilder, Db, Key, Node};
 use types::Code;

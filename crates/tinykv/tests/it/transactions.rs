@@ -7,8 +7,8 @@ use client::{
     error::Kind,
     txn::{CommitMode, Locking},
 };
-use eventually::eventually;
 use testkit::bank::{ACCOUNTS, TOTAL, Transfer, create_accounts, total};
+use testkit::eventually;
 use tinykv::{ApiMode, Cluster};
 use types::KeyRange;
 

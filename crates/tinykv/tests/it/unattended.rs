@@ -3,8 +3,8 @@
 
 use std::{fs, path::Path};
 
-use eventually::eventually;
 use testkit::command::{Running, command, output};
+use testkit::eventually;
 
 use crate::processes::TINYKV;
 

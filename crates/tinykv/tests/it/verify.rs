@@ -3,10 +3,10 @@
 
 use std::{cell::Cell, path::Path, time::Duration};
 
-use eventually::eventually;
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
 use serde_json::Value;
 use testkit::command::output;
+use testkit::eventually;
 use tinykv::{ApiMode, Cluster, Node};
 
 use crate::{

@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, time::Duration};
 use client::{
     ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart, changes::is_below_safe_point,
 };
-use eventually::{WithDeadline as _, eventually, eventually_blocking};
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
 use testkit::wire;
+use testkit::{WithDeadline as _, eventually, eventually_blocking};
 use tinykv::{ApiMode, Bytes, Cf, Client, Cluster, Code, Key, KeyMode, KeyRange, TimeStamp};
 
 use crate::{backup::run, embedded::Patient};

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use client::Client;
-use eventually::{WithDeadline as _, eventually};
 use proto::{
     kvrpcpb::{ApiVersion, Context, PrewriteRequest},
     tikvpb::tikv_client::TikvClient,
 };
 use serde_json::{Value, json};
+use testkit::{WithDeadline as _, eventually};
 use testkit::{http::send_http, wire};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;

@@ -12,7 +12,6 @@ use std::{
 };
 
 use engine::{Engine, MemoryEngine, WriteBatch};
-use eventually::eventually;
 use futures_util::future::{BoxFuture, Either};
 use hyper::Request;
 use proto::internal::{
@@ -36,6 +35,7 @@ use rpc::{
     },
 };
 use runtime::{Fs, sim::SimFs};
+use testkit::eventually;
 use tls::Security;
 use tokio::{
     sync::watch,

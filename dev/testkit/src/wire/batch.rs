@@ -1,6 +1,6 @@
 //! The commands of `BatchCommands`, and the three RPC paths that can carry one.
 
-use eventually::WithDeadline;
+use crate::WithDeadline;
 pub use proto::tikvpb::{
     batch_commands_request::request::Cmd as Command,
     batch_commands_response::response::Cmd as Reply,

@@ -1,6 +1,6 @@
 //! Routing and timestamps, through the scheduler's PD service.
 
-use eventually::WithDeadline;
+use crate::WithDeadline;
 use proto::{
     kvrpcpb::Context,
     metapb,

@@ -11,7 +11,7 @@ const FORMATS: &str = "docs/internals/formats.md";
 
 /// The crates that are checked for undocumented formats. These crates define data that is written
 /// to disk.
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 10] = [
     "types",
     "runtime",
     "disk",
@@ -20,7 +20,6 @@ const CRATES: [&str; 11] = [
     "storage",
     "scheduler",
     "scheduler-group",
-    "etcd-state",
     "raftstore",
     "txn",
 ];

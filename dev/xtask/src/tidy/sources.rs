@@ -11,10 +11,9 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The crates that keep their logic separate from I/O. Their modules must be cores: pure state
 /// machines that do no I/O. Tests and modules under a `shell` directory are exempt.
-const CORE_CRATES: [&str; 10] = [
+const CORE_CRATES: [&str; 9] = [
     "backup",
     "client",
-    "etcd-state",
     "raft",
     "raftstore",
     "scheduler",

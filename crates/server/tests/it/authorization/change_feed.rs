@@ -1,13 +1,13 @@
 //! Tests of the change feed with a caller that may only read a prefix.
 
 use client::{WatchEvent, WatchOptions, WatchStart, changes::Start};
-use eventually::{WithDeadline, eventually};
 use proto::{
     internal::{ChangesRequest, FeedCheck, FeedPoll, change_feed_client::ChangeFeedClient},
     kvrpcpb::DeleteRangeRequest,
     tikvpb::tikv_client::TikvClient,
 };
 use testkit::wire;
+use testkit::{WithDeadline, eventually};
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
 use super::rig::{Rig, call, prewrite};

@@ -1,7 +1,7 @@
 //! Tests which roles may use the coprocessor cache.
 
-use eventually::eventually;
 use proto::coprocessor::{KeyRange, Request};
+use testkit::eventually;
 
 use super::rig::{Rig, call};
 use crate::coprocessor::plan;

@@ -1,6 +1,5 @@
 //! Tests of restricted callers with pipelined transactions, shared locks and lock wait lists.
 
-use eventually::eventually;
 use proto::{
     kvrpcpb::{
         BufferBatchGetRequest, FlushRequest, GetLockWaitInfoRequest, Op, PessimisticLockRequest,
@@ -8,6 +7,7 @@ use proto::{
     },
     tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
+use testkit::eventually;
 use testkit::wire::{self, Via};
 use types::Bytes;
 

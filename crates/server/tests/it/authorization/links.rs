@@ -1,9 +1,9 @@
 //! Tests who may open a link for Raft messages, and that a revocation closes links and streams.
 
-use eventually::WithDeadline;
 use futures_util::{FutureExt as _, stream};
 use prost::Message as _;
 use proto::{internal::StreamHello, pdpb::TsoRequest};
+use testkit::WithDeadline;
 use tls::{Protocol, Security};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -1,11 +1,11 @@
 //! Tests that stores clean up abandoned locks. With roles, a store needs its own certificate to
 //! reach a primary on the other store.
 
-use eventually::eventually;
 use proto::{
     kvrpcpb::{Op, PrepareFlashbackToVersionRequest, PrewriteRequest},
     tikvpb::tikv_client::TikvClient,
 };
+use testkit::eventually;
 use testkit::wire;
 use types::{Bytes, key};
 

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 
 use client::{Client, Security, dial::Dialer, shell::http::send};
-use eventually::eventually;
 use proto::{
     kvrpcpb::{self, ApiVersion, Context, MvccInfo},
     pdpb::{self, pd_client::PdClient},
     tikvpb::tikv_client::TikvClient,
 };
 use server::Server;
+use testkit::eventually;
 use testkit::{
     patient,
     wire::{self, Command, Pd, Reply, Via},

@@ -89,7 +89,7 @@ async fn every_documented_status_occurs() {
         client.collect_garbage(Duration::from_secs(1)).await.unwrap();
         api.send("GET watch?mode=txn&since=1&once=true", "").await.status
     };
-    eventually::eventually("the store knows the safe point", resume, |status| *status == 410).await;
+    testkit::eventually("the store knows the safe point", resume, |status| *status == 410).await;
 
     // The writes reach the relay, so the server cannot know that the store never gets them.
     freeze.send_replace(true);

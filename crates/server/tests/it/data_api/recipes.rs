@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use eventually::eventually;
 use serde_json::json;
+use testkit::eventually;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink},
     net::{TcpListener, TcpStream},

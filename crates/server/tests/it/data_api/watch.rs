@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use client::{Keyspace, Security};
-use eventually::{WithDeadline as _, eventually};
 use futures_util::future::join_all;
 use proto::kvrpcpb::DeleteRangeRequest;
 use serde_json::{Value, json};
 use server::Server;
 use testkit::http::send_http;
+use testkit::{WithDeadline as _, eventually};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use types::ApiMode;
 

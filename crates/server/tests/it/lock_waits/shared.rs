@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
 use proto::kvrpcpb::{
     ApiVersion, GetLockWaitInfoRequest, LockInfo, Op, PessimisticLockRequest,
     PessimisticLockResponse, ScanLockRequest, context::Keyspace,
 };
 use server::Config;
+use testkit::eventually;
 use testkit::patient;
 use types::{ApiMode, key};
 

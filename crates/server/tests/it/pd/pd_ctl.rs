@@ -1,8 +1,8 @@
 //! Tests of the requests behind pd-ctl's everyday commands for stores and regions.
 
-use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
+use testkit::eventually;
 use testkit::http::send_http;
 use types::ApiMode;
 

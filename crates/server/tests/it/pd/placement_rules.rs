@@ -1,7 +1,7 @@
 //! Tests of placement rules through the HTTP API.
 
-use eventually::eventually;
 use serde_json::{Value, json};
+use testkit::eventually;
 use types::ApiMode;
 
 use super::tidb::{call, get};

@@ -2,7 +2,6 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use eventually::WithDeadline;
 use proto::{
     coprocessor, errorpb,
     etcdserverpb::{
@@ -13,6 +12,7 @@ use proto::{
     tinykv::kvrpc,
 };
 use server::Server;
+use testkit::WithDeadline;
 use testkit::wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use client::{Client, Keyspace, shell::http::send};
-use eventually::eventually;
 use proto::{
     kvrpcpb::{ApiVersion, PessimisticLockRequest, PrewriteRequest},
     pdpb,
 };
 use serde_json::Value;
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::eventually;
 use testkit::{
     patient,
     wire::{self, Txn},

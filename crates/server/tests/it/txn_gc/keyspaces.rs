@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use client::{Client, Keyspace};
-use eventually::eventually;
 use proto::{
     etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
     kvrpcpb::{ApiVersion, Op},
     pdpb::{self, keyspace_scope::Keyspace::KeyspaceId},
 };
 use server::{Roles, Server, config::EngineKind};
+use testkit::eventually;
 use testkit::wire::{Txn, mutation};
 use types::{ApiMode, KeyRange, PeerRole, TimeStamp, key};
 

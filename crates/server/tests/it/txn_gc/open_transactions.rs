@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use client::{Client, Security};
-use eventually::eventually;
 use proto::internal::{HoldVersionsRequest, placement_client::PlacementClient};
 use serde_json::Value;
 use server::{Roles, Server};
+use testkit::eventually;
 use testkit::patient;
 use tls::authority::Purpose;
 use types::{ApiMode, Code, TimeStamp};

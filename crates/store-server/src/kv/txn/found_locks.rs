@@ -156,7 +156,7 @@ mod tests {
             assert_eq!(quota.reserved_bytes(), 1200 << 10, "a waiting scan should hold no memory");
 
             drop(other_response);
-            let polled = eventually::eventually_blocking(
+            let polled = testkit::eventually_blocking(
                 "the scan finishes",
                 || scan.as_mut().poll(&mut cx),
                 Poll::is_ready,

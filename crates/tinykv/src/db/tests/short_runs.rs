@@ -33,7 +33,7 @@ fn reopen_until_empty(dir: &TempDir, api: ApiMode) {
         open(dir, api).close().unwrap();
         size(dir.path(), "engine/tables")
     };
-    eventually::eventually_blocking("the space is reclaimed", reopen, |bytes| *bytes < MIB);
+    testkit::eventually_blocking("the space is reclaimed", reopen, |bytes| *bytes < MIB);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn log_stays_small_if_the_database_is_never_closed() {
                 |dir: &TempDir| fs::read(dir.path().join("store-1/engine/MANIFEST")).ok();
             (files(dir.path()) == before && manifest(&copy) == manifest(&dir)).then_some(copy)
         };
-        let copy = eventually::eventually_blocking("the copy is consistent", copy, Option::is_some);
+        let copy = testkit::eventually_blocking("the copy is consistent", copy, Option::is_some);
         drop(db);
         dir = copy.unwrap();
         assert!(size(dir.path(), "raft") <= 16 * MIB, "run {run}");

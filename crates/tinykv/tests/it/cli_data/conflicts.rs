@@ -1,6 +1,6 @@
 //! Tests writes of transactional keys beside other writers.
 
-use eventually::eventually_blocking;
+use testkit::eventually_blocking;
 use tinykv::ApiMode;
 
 use super::Fixture;

@@ -205,5 +205,5 @@ async fn first_connection_needs_one_member_and_can_be_retried() {
 
     faults.restart(Node::Scheduler(1)).await.unwrap();
     let connect = async || Client::connect(&endpoints[..1], options()).await;
-    eventually::eventually("the client connects", connect, Result::is_ok).await.unwrap();
+    testkit::eventually("the client connects", connect, Result::is_ok).await.unwrap();
 }

@@ -27,7 +27,7 @@ pub(super) fn recipes(section: &Section, site: &mut Site) {
             voters.sort_unstable();
             format!("{}:{}", zone_of(region.leader), voters.concat())
         };
-        eventually::eventually_blocking(zones, read, |found| found.ends_with(zones));
+        testkit::eventually_blocking(zones, read, |found| found.ends_with(zones));
     };
 
     ok(section.command("tinykv placement set --cluster --isolation"));
@@ -169,11 +169,11 @@ async fn lost_zone_is_one_problem_and_blocks_its_placement() {
     cluster.patient_faults().crash_zone("b").await.unwrap();
 
     let state = || placement(cluster, "--quiet", 0)[0]["state"].clone();
-    eventually::eventually_blocking("the quorum loss", state, |state| state == "blocked");
+    testkit::eventually_blocking("the quorum loss", state, |state| state == "blocked");
 
     let status = || {
         serde_json::from_str::<Value>(&run(cluster, &["status", "-o", "json"], b"").1).unwrap()["problems"].take()
     };
-    let problems = eventually::eventually_blocking("one problem", status, |all| all[1].is_null());
+    let problems = testkit::eventually_blocking("one problem", status, |all| all[1].is_null());
     assert!(problems[0].as_str().unwrap().starts_with("zone b is down: 2 stores"), "{problems}");
 }

@@ -24,7 +24,7 @@ pub(super) fn undo_a_delete(section: &Section, site: &mut Site) {
         let repository = local_repository(&dir.join("continuous"));
         let ms = saved(&client, &repository).await.physical_ms() + 1;
         let now = async || client.timestamp().await.unwrap().physical_ms();
-        eventually::eventually("the millisecond passes", now, |now| *now > ms).await;
+        testkit::eventually("the millisecond passes", now, |now| *now > ms).await;
         format_time(TimeStamp::compose(ms, 0))
     });
     site.ok("tinykv delete user/1");

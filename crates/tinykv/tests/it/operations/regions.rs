@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Security, shell::http};
-use eventually::eventually;
 use serde_json::Value;
+use testkit::eventually;
 use tinykv::{ApiMode, Cluster};
 use types::{Bytes, KeyRange};
 

@@ -269,7 +269,7 @@ impl Site {
     /// `tinykv status`.
     pub(super) fn wait_until(&self, description: &str, condition: impl Fn(&Site) -> bool) {
         let status = fmt::from_fn(|f| write!(f, "{:?}", self.run_at("shell", "tinykv status")));
-        eventually::eventually_blocking(description, || &status, |_| condition(self));
+        testkit::eventually_blocking(description, || &status, |_| condition(self));
     }
 
     /// Waits until every region has `replicas` voters, none of which is pending or down.

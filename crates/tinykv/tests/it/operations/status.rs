@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use eventually::eventually_blocking;
+use testkit::eventually_blocking;
 use testkit::{
     address::unused_address,
     block_on,

@@ -7,13 +7,13 @@ use backup::{
     RestoreOptions, Target,
 };
 use client::{Client, shell::http};
-use eventually::eventually;
 use proto::{
     kvrpcpb::{DeleteRangeRequest, UnsafeDestroyRangeRequest},
     resource_manager::{self as groups, resource_manager_client::ResourceManagerClient},
     tikvpb::tikv_client::TikvClient,
 };
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::wire;
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;

@@ -1,11 +1,11 @@
 //! Tests the two RPCs of `FLASHBACK CLUSTER`.
 
 use backup::{Placement, Progress, copy, standby};
-use eventually::eventually;
 use proto::{
     kvrpcpb::{self, FlashbackToVersionResponse, PrepareFlashbackToVersionResponse},
     tikvpb::tikv_client::TikvClient,
 };
+use testkit::eventually;
 use testkit::wire;
 use tinykv::{Cluster, Key, Node};
 use types::{KeyRange, TimeStamp};

@@ -5,10 +5,10 @@ use std::{
     path::Path,
 };
 
-use eventually::eventually_blocking;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::command::{Running, command};
+use testkit::eventually_blocking;
 use tinykv::{ApiMode, Cluster};
 
 use crate::{backup::tinykv, processes::TINYKV};

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use dashboard::model::{Metric, Region};
+use crate::model::{Metric, Region};
 use health::KeyFormat;
 use proto::internal::HeatColumn;
 use scheduler::Traffic;

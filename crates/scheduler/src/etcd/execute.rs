@@ -8,7 +8,7 @@ use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use types::{Bytes, marks::mutant};
 
-use crate::{
+use super::{
     Change, Compare, Delete, Etcd, Field, KeyValue, Keys, Mutation, Op, Outcome, Put, Range,
     Rejection, Relation, Revision, Sort, SortTarget, Tenant, Txn,
     limits::{DATA_BYTES_MAX, RESPONSE_BYTES_MAX, VISITS_MAX},

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use types::{Bytes, TimeStamp};
 
-use crate::{KeyValue, Keys, Txn};
+use super::{KeyValue, Keys, Txn};
 
 const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
 

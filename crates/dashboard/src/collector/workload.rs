@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dashboard::model::{self, Problem, Tables};
+use crate::model::{self, Problem, Tables};
 use health::{
     format,
     workload::{Monitor, SpaceScan},
@@ -14,7 +14,7 @@ use tokio::{
 };
 use types::sync::Mutex;
 
-use crate::{
+use crate::collector::{
     nodes::{CALL_TIMEOUT, Nodes},
     source::invalid_key,
     view::problem,

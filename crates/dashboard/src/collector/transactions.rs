@@ -1,13 +1,13 @@
 //! Collects the locks, the lock waits and the safe points while the transactions page is open.
 
-use dashboard::model::{self, Problem};
+use crate::model::{self, Problem};
 use health::{
     format::{age, escape},
     gc::{Barrier, GcState, Holder},
 };
 use types::{TimeStamp, barrier::BarrierName};
 
-use crate::{
+use crate::collector::{
     nodes::{CALL_TIMEOUT, Nodes},
     view::problem,
 };

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response};
 use types::{Bytes, StoreId};
 
-use crate::{
+use crate::collector::{
     nodes::{Called, Failure, Nodes, Topology, call},
     service::{BATCH_REGIONS, ConsoleService},
 };
@@ -105,7 +105,7 @@ pub(crate) async fn gather(
 
 /// Adds the summary of the regions, which depends on the probes. Returns the time taken.
 async fn summarize(nodes: &Nodes, local: &ConsoleService, facts: &mut Facts) -> Option<Duration> {
-    let snapshot = crate::view::snapshot(facts, Vec::new());
+    let snapshot = crate::collector::view::snapshot(facts, Vec::new());
     let remote = facts.topology.leader.as_ref().filter(|leader| !nodes.is_local(leader));
     if remote.is_some() && facts.report.is_ok() {
         let started_at = Instant::now();

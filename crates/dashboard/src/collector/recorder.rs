@@ -28,7 +28,7 @@ use types::{
     sync::{Mutex, MutexGuard},
 };
 
-use crate::{
+use crate::collector::{
     describe,
     heatmap::{self, Columns},
     history::History,

@@ -15,7 +15,7 @@ use scheduler_server::web::{PdService, status};
 use tonic::{Request, Response, Status};
 use types::{Bytes, FeatureLevel, KeyRange, Peer};
 
-use crate::recorder::Recorder;
+use crate::collector::recorder::Recorder;
 
 /// The number of regions that are read while the scheduler's lock is held once. Timestamp requests
 /// can run between two batches.
@@ -141,9 +141,9 @@ fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
 
     let operators = scheduler.operators().value.into_iter().map(|info| ReportedOperator {
         region_id: info.region.0,
-        name: crate::describe::purpose(info.desc),
+        name: crate::collector::describe::purpose(info.desc),
         age_ms: age_ms(info.started),
-        steps: info.steps.iter().map(crate::describe::step).collect(),
+        steps: info.steps.iter().map(crate::collector::describe::step).collect(),
         finished_steps: info.finished_steps as u64,
     });
 

@@ -2,13 +2,13 @@
 
 use std::{net::TcpListener, path::Path};
 
-use dashboard::model::Source as _;
-use eventually::eventually;
+use crate::model::Source as _;
 use rpc::net::{acceptor::Access, listen::Phase};
 use runtime::{Rng, sim::SimFs};
 use scheduler::{LogPosition, RegionInfo, Response, Scheduler, Store};
 use scheduler_group::SchedulerHandle;
 use scheduler_server::web::Member;
+use testkit::eventually;
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, StoreId,
 };

@@ -1,7 +1,7 @@
 //! The limits of the etcd API. Every member keeps all keys and the history in memory, and requests
 //! run under the mutex that timestamp allocation also needs.
 
-use crate::Revision;
+use super::Revision;
 
 const MIB: usize = 1 << 20;
 
@@ -59,4 +59,4 @@ pub const STREAM_WATCHERS_MAX: usize = 1024;
 pub const BATCH_BYTES: usize = MIB;
 
 /// The highest revision that a record may skip to. It leaves room for 2^62 more writes.
-pub(crate) const REVISION_MAX: Revision = 1 << 62;
+pub(super) const REVISION_MAX: Revision = 1 << 62;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use proto::internal::{NodeSample, NodeUsage, StoreProbe, TrafficSample};
 use types::StoreId;
 
-use crate::rollups::Rollups;
+use crate::collector::rollups::Rollups;
 
 /// How long samples are kept.
 const SPAN_MS: u64 = 3_600_000;

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use crate::model;
 use axum::{
     Json, Router,
     extract::{Path, State},
@@ -13,7 +14,6 @@ use axum::{
 };
 use client::dial;
 use config::Config;
-use dashboard::model;
 use health::redact;
 use proto::internal::{ConsoleEvent, ProbeRequest};
 use rpc::{net::web_guard, process::Process};
@@ -21,7 +21,7 @@ use runtime::Clock;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::{
+use crate::collector::{
     compute_view,
     facts::Detail,
     nodes::{NO_RESPONSE, Nodes},

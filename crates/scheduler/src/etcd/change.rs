@@ -10,7 +10,7 @@ use types::{
     codec::{DecodeError, Reader, Writer},
 };
 
-use crate::{Event, KeyValue, Keys, LeaseId, Revision};
+use super::{Event, KeyValue, Keys, LeaseId, Revision};
 
 /// A change to the keys or leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Change {
         id: LeaseId,
         /// The TTL in seconds.
         ttl_seconds: i64,
-        /// The [`Tenant`](crate::Tenant) that granted the lease.
+        /// The [`Tenant`](super::Tenant) that granted the lease.
         owner: Option<String>,
     },
     /// Removes a revoked or expired lease. Its keys, if any, are deleted in the next revision.

@@ -1,6 +1,5 @@
 //! Waits for a condition in a test. If the condition never holds, the test fails with the last
 //! value that it saw, instead of hanging.
-#![forbid(unsafe_code)]
 
 use std::{
     fmt::Debug,

@@ -11,7 +11,7 @@ use std::{
 
 use types::{Bytes, marks::mutant};
 
-use crate::{
+use super::{
     Change, Etcd, LeaseId, Rejection, Tenant,
     limits::{EXPIRIES_PER_TICK_MAX, LEASES_MAX, TTL_SECONDS_MAX, TTL_SECONDS_MIN},
 };
@@ -29,14 +29,14 @@ pub struct LeaseStatus {
 
 /// The monotonic times at which the leases expire.
 #[derive(Debug, Default)]
-pub(crate) struct Deadlines {
+pub(super) struct Deadlines {
     is_started: bool,
     by_lease: BTreeMap<LeaseId, Duration>,
     by_time: BTreeSet<(Duration, LeaseId)>,
 }
 
 impl Deadlines {
-    pub(crate) fn remove(&mut self, id: LeaseId) {
+    pub(super) fn remove(&mut self, id: LeaseId) {
         if let Some(deadline) = self.by_lease.remove(&id) {
             self.by_time.remove(&(deadline, id));
         }

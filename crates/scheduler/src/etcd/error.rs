@@ -2,7 +2,7 @@
 
 use types::FeatureLevel;
 
-use crate::limits::{
+use super::limits::{
     KEY_BYTES_MAX, LEASES_MAX, RESPONSE_BYTES_MAX, STREAM_WATCHERS_MAX, TXN_OPS_MAX, VISITS_MAX,
 };
 

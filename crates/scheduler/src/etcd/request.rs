@@ -7,7 +7,7 @@ use std::{
 
 use types::Bytes;
 
-use crate::{
+use super::{
     KeyValue, LeaseId, Rejection, Revision, SafePointKey,
     limits::{BRANCH_OPS_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX},
 };
@@ -185,7 +185,7 @@ impl Keys {
     }
 
     /// Returns bounds whose end is never before their start, as `BTreeMap::range` requires.
-    pub(crate) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    pub(super) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         let start = &self.start[..];
         let end = match &self.end[..] {
             [] => Bound::Included(start),

@@ -13,7 +13,6 @@
 //! | `nodes`, `service` | calls to other nodes, and calls from other members |
 //!
 //! Invariant: a page never waits for a node directly. Nothing here changes the cluster's state.
-#![forbid(unsafe_code)]
 
 mod cache;
 mod describe;
@@ -35,9 +34,9 @@ mod workload;
 
 use std::{sync::Arc, time::Duration};
 
+use crate::model::{self, Metric};
 use axum::{Router, http::StatusCode, routing::get};
 use config::Config;
-use dashboard::model::{self, Metric};
 use futures_util::future::join_all;
 use proto::internal::console_server::ConsoleServer;
 use rpc::{
@@ -70,7 +69,7 @@ pub fn start(
     let source = config.http.dashboard.then(|| collect(config, pd, process, tasks));
     let recorder = source.as_ref().map(|source| source.recorder.clone());
     let pages = match source {
-        Some(source) => dashboard::router(Arc::new(source)),
+        Some(source) => crate::router(Arc::new(source)),
         None => {
             let disabled = get(async || (StatusCode::NOT_FOUND, DISABLED));
             let paths = ["/dashboard", "/dashboard/", "/dashboard/{*page}"].into_iter();

@@ -8,7 +8,7 @@ use std::{
 
 use types::Bytes;
 
-use crate::{
+use super::{
     Change, LeaseId, Mutation, Rejection, Revision, Tenant,
     lease::Deadlines,
     limits::{
@@ -43,26 +43,26 @@ pub struct Event {
 }
 
 #[derive(Debug)]
-pub(crate) struct Lease {
-    pub(crate) ttl_seconds: i64,
+pub(super) struct Lease {
+    pub(super) ttl_seconds: i64,
     owner: Option<String>,
-    pub(crate) keys: BTreeSet<Bytes>,
+    pub(super) keys: BTreeSet<Bytes>,
 }
 
 /// The keys and leases.
 #[derive(Debug)]
 pub struct Etcd {
-    pub(crate) revision: Revision,
+    pub(super) revision: Revision,
     /// The oldest revision that can be read or watched. It is -1 before the first compaction.
-    pub(crate) compacted: Revision,
-    pub(crate) keys: BTreeMap<Bytes, Arc<KeyValue>>,
-    pub(crate) data_bytes: usize,
-    pub(crate) leases: BTreeMap<LeaseId, Lease>,
+    pub(super) compacted: Revision,
+    pub(super) keys: BTreeMap<Bytes, Arc<KeyValue>>,
+    pub(super) data_bytes: usize,
+    pub(super) leases: BTreeMap<LeaseId, Lease>,
     /// All events from revision `compacted` on, oldest first.
     history: VecDeque<Event>,
     history_bytes: usize,
     /// The leader's lease deadlines. They are not replicated.
-    pub(crate) deadlines: Deadlines,
+    pub(super) deadlines: Deadlines,
     /// Whether the leader has found that clients may have seen revisions beyond its log.
     is_stale: bool,
 }
@@ -74,7 +74,7 @@ impl KeyValue {
     }
 
     /// Returns the pair that a put at `revision` leaves in place of `prev`.
-    pub(crate) fn after_put(
+    pub(super) fn after_put(
         prev: Option<&Arc<KeyValue>>,
         revision: Revision,
         key: &Bytes,
@@ -110,7 +110,7 @@ impl Event {
 }
 
 impl Lease {
-    pub(crate) fn is_visible_to(&self, tenant: Tenant<'_>) -> bool {
+    pub(super) fn is_visible_to(&self, tenant: Tenant<'_>) -> bool {
         tenant.is_none() || tenant == self.owner.as_deref()
     }
 }
@@ -269,13 +269,13 @@ impl Etcd {
         pairs.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    pub(crate) fn lease(&self, id: LeaseId, tenant: Tenant<'_>) -> Result<&Lease, Rejection> {
+    pub(super) fn lease(&self, id: LeaseId, tenant: Tenant<'_>) -> Result<&Lease, Rejection> {
         let lease = self.leases.get(&id).filter(|lease| lease.is_visible_to(tenant));
         lease.ok_or(Rejection::LeaseNotFound)
     }
 
     /// Returns the retained events from revision `first` on.
-    pub(crate) fn events_from(&self, first: Revision) -> vec_deque::Iter<'_, Event> {
+    pub(super) fn events_from(&self, first: Revision) -> vec_deque::Iter<'_, Event> {
         self.history.range(self.history.partition_point(|event| event.revision() < first)..)
     }
 

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use crate::model::{self, Problem, Severity};
 use client::{
     FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats, wire,
 };
-use dashboard::model::{self, Problem, Severity};
 use health::{
     ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, UnreadRoute,
     certificates::Reports, gc::GcState,
@@ -14,7 +14,7 @@ use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore}
 use tls::{Kind, Report, Urgency};
 use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, parse::Address};
 
-use crate::{
+use crate::collector::{
     facts::Facts,
     nodes::{Called, Failure},
 };

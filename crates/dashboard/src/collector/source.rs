@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
+use crate::model::{self, Metric, Problem, Severity, Source, Topic};
 use async_trait::async_trait;
 use client::KeyLayout;
 use config::{Config, Overrides};
-use dashboard::model::{self, Metric, Problem, Severity, Source, Topic};
 use proto::internal::{ConsoleEvent, TrafficSample, console_event};
 use runtime::Clock;
 use scheduler::Scheduler;
 use scheduler_server::web::PdService;
 use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
-use crate::{
+use crate::collector::{
     cache::Cache,
     describe,
     history::History,
@@ -108,7 +108,7 @@ impl Source for ClusterSource {
     }
 
     async fn regions(&self) -> model::Result<Arc<model::Regions>> {
-        crate::all_regions(&self.view, &self.listing).await.ok_or_else(not_ready)
+        crate::collector::all_regions(&self.view, &self.listing).await.ok_or_else(not_ready)
     }
 
     async fn rules_at(&self, start: &[u8]) -> model::Result<Vec<(String, String)>> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use types::marks::{mutant, sometimes};
 
-use crate::{
+use super::{
     Etcd, Event, Keys, Rejection, Revision, SafePointKey,
     limits::{BATCH_BYTES, KEY_BYTES_MAX, STREAM_WATCHERS_MAX},
 };
