@@ -99,6 +99,9 @@ impl FeatureLevel {
     /// The level that adds the log entry with the bounds of a destroyed range.
     pub const DESTROYED_RANGES: FeatureLevel = FeatureLevel(8);
 
+    /// The lowest level at which this binary runs.
+    pub const OLDEST: FeatureLevel = FeatureLevel(8);
+
     /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel(8);
 
