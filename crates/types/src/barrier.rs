@@ -1,8 +1,7 @@
 //! The names of GC barriers, which PD also calls service safe points.
 //!
 //! The scheduler keeps all barriers in one table, and a barrier's name determines what it holds
-//! back. The table also has entries that block nothing, such as the time of the last backup,
-//! because older schedulers replicate and expire those without understanding them.
+//! back. The table also has entries that block nothing, such as the time of the last backup.
 //!
 //! Names are stored on disk and sent between versions, so their bytes must not change. New state
 //! belongs in a log record of its own.
@@ -12,8 +11,7 @@ use std::fmt;
 use crate::Bytes;
 
 /// Follows the barrier name of a continuous backup, in a second entry that exists while the log
-/// cannot be restored. The entry expires at once and never advances, so an older scheduler reports
-/// it as a stuck backup.
+/// cannot be restored. The entry expires at once and never advances.
 pub const UNRESTORABLE_SUFFIX: &str = "-unrestorable";
 
 const GC_WORKER: &[u8] = b"gc_worker";

@@ -6,6 +6,7 @@
 //! a [`Code`]. `tinykv explain CODE` and the HTTP API print the entries.
 
 mod subcode;
+mod tag;
 
 use std::fmt;
 
@@ -32,6 +33,7 @@ macro_rules! catalogue {
     ($($(#[$doc:meta])* $name:ident = $code:literal { title: $title:literal, cause: $cause:literal, remedy: $remedy:literal, retryable: $retryable:literal, alias: $alias:literal })*) => {
         /// An error code. [`Code::entry`] returns its catalogue entry.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
         pub enum Code {
             $(#[doc = $title] $name,)*
         }
@@ -411,6 +413,34 @@ catalogue! {
         remedy: "divide the writes among several batches or transactions",
         retryable: false, alias: ""
     }
+    ReadTimeout = "TK4112" {
+        title: "read exceeded the store's time limit",
+        cause: "One scan, batch get or coprocessor request worked for longer than \
+                server.end-point-request-max-handle-duration. Deleted keys and MVCC garbage in the \
+                range also take time to skip.",
+        remedy: "read a smaller range or fewer keys at a time, or raise \
+                 server.end-point-request-max-handle-duration",
+        retryable: false, alias: ""
+    }
+    ResponseTooLarge = "TK4113" {
+        title: "response is too large",
+        cause: "The response needs more memory than the store allows for one response.",
+        remedy: "read fewer keys at a time, or raise server.end-point-memory-quota",
+        retryable: false, alias: ""
+    }
+    ReadOnlyStandby = "TK4114" {
+        title: "cluster is a read-only standby",
+        cause: "A standby accepts writes only from the restore command that currently follows the \
+                primary's backups.",
+        remedy: "write to the primary, or fail over with `tinykv restore DIR --promote`",
+        retryable: false, alias: ""
+    }
+    BelowSafePoint = "TK4115" {
+        title: "watch position is below the GC safe point",
+        cause: "GC may have removed versions that the watch or change feed has not read yet.",
+        remedy: "start again from a snapshot; to allow longer pauses, raise gc.life-time",
+        retryable: false, alias: ""
+    }
     WriteConflict = "TK4201" {
         title: "write conflict",
         cause: "Another transaction wrote a key that this transaction has read or written, and \
@@ -447,6 +477,13 @@ catalogue! {
                 the lock's TTL has not expired yet.",
         remedy: "retry in a few seconds; if the lock stays, run `tinykv locks` to find its holder",
         retryable: true, alias: "KV:Storage:KeyIsLocked"
+    }
+    LockedByNewer = "TK4206" {
+        title: "transaction yielded to a newer one",
+        cause: "A newer transaction has locked a key that this transaction needs. Waiting could \
+                cause a deadlock, so this transaction was rolled back.",
+        remedy: "retry in a new transaction, and repeat the reads too",
+        retryable: false, alias: ""
     }
     NotLeader = "TK5001" {
         title: "peer is not the region leader",

@@ -31,8 +31,8 @@ pub struct Change {
     pub commit_ts: TimeStamp,
     /// The expiry time of a raw key in Unix milliseconds, if it has one.
     pub expire_at_ms: Option<u64>,
-    /// The version's effect on the digest. It is `None` for a raw key, for the contents of a reset,
-    /// and if the store is too old to report it.
+    /// The version's effect on the digest. It is `None` for a raw key and for the contents of a
+    /// reset.
     #[doc(hidden)]
     pub delta: Option<Digest>,
 }
@@ -57,9 +57,9 @@ pub struct Limits {
 }
 
 /// A place in a region's Raft log. It is valid on every replica that has the later entries.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
+    /// The region whose log this position is in.
     pub region_id: RegionId,
     /// The region's epoch version.
     pub version: u64,
@@ -67,26 +67,29 @@ pub struct Position {
     pub index: u64,
     /// The last entry in the snapshot of the previous poll. It is at least `index`.
     pub applied_index: u64,
+    /// The term of the entry at `applied_index`.
     pub applied_term: u64,
     /// Every commit in the polled range above this timestamp is in an entry after `index`.
     pub floor: TimeStamp,
 }
 
 /// The polls that a consumer sends to one store.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
+    /// Whether the polls read raw or transactional keys.
     pub key_mode: KeyMode,
     /// Scans have their own requests, so that they cannot delay the reads of the log.
     pub may_scan: bool,
+    /// The limits that all polls share.
     pub limits: Limits,
+    /// The polls. The response has one [`Outcome`] for each, in this order.
     pub polls: Vec<Poll>,
 }
 
 /// A request for the next changes in a key range of one region.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Poll {
+    /// The region, epoch and peer that the poll is addressed to.
     pub context: RequestContext,
     /// The range of request keys.
     pub range: KeyRange,
@@ -98,6 +101,7 @@ pub struct Poll {
     pub is_fresh: bool,
     /// The transactions that are known not to commit at or below `until_max`.
     pub pushed: Vec<TimeStamp>,
+    /// The position of the previous page. Without one, the store scans the range.
     pub position: Option<Position>,
     /// Whether a scan also returns the unchanged keys.
     pub with_contents: bool,
@@ -113,22 +117,25 @@ pub struct Poll {
 }
 
 /// Asks a store which regions have changed. It replaces the polls of all other regions.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
+    /// What the store does before it responds.
     pub kind: CheckKind,
+    /// The cluster that the consumer follows.
     pub cluster_id: ClusterId,
+    /// Whether the feed reads raw or transactional keys.
     pub key_mode: KeyMode,
     /// All ranges of the feed, as request keys in ascending order.
     pub ranges: Vec<KeyRange>,
+    /// How far the consumer has read each region's log.
     pub regions: Vec<LogEnd>,
     /// A region with a lower resolved timestamp counts as changed, so that it delays no other.
     pub until_min: TimeStamp,
+    /// The highest timestamp to report. The TSO must have reached it.
     pub until_max: TimeStamp,
 }
 
 /// What a store does before it responds to a [`Check`].
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckKind {
     /// The store responds at once.
@@ -140,18 +147,19 @@ pub enum CheckKind {
 }
 
 /// The last applied entry of a region.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
+    /// The region's ID.
     pub region_id: RegionId,
     /// The region's epoch version.
     pub version: u64,
+    /// The entry's term.
     pub term: u64,
+    /// The entry's index.
     pub index: u64,
 }
 
 /// A store's response to a [`Check`].
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
     /// The offsets in [`Check::regions`] of the regions that need a poll.
@@ -161,9 +169,9 @@ pub struct Checked {
 }
 
 /// A store's response to a [`Poll`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// The next changes.
     Page(Page),
     /// The replica cannot prove that it has the changes after `since` yet.
     NotReady,
@@ -178,14 +186,15 @@ pub enum Outcome {
 }
 
 /// The changes of a key range in `(since, until]`.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// The changes, oldest first for each key.
     pub changes: Vec<Change>,
+    /// The timestamp up to which the page is complete.
     pub until: TimeStamp,
     /// Whether a limit or a lock has lowered `until`, so that the consumer should poll again.
     pub has_more: bool,
+    /// The position from which the next poll reads.
     pub position: Position,
     /// The digest at `until` minus the digest at `since`.
     pub delta: Digest,
@@ -195,13 +204,14 @@ pub struct Page {
     pub next_key: Option<Bytes>,
     /// The raw key ranges that the consumer must discard before it applies `changes`.
     pub resets: Vec<KeyRange>,
+    /// What the log proves about the page's history, if the page comes from a scan.
     pub audit: Audit,
 }
 
 /// What the Raft log proves about the history of a scanned page of transactional keys.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audit {
+    /// The log proves nothing.
     None = 0,
     /// No entry since the consumer's position has rewritten the page's history.
     Intact = 1,
@@ -210,12 +220,15 @@ pub enum Audit {
 }
 
 /// A prewritten lock that may commit at or below a poll's `until_max`.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockingLock {
+    /// The locked key.
     pub key: Bytes,
+    /// The primary key of the lock's transaction.
     pub primary: Bytes,
+    /// The start timestamp of the lock's transaction.
     pub start_ts: TimeStamp,
+    /// The lock's time to live.
     pub ttl_ms: u64,
 }
 

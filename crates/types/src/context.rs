@@ -41,10 +41,4 @@ impl RequestContext {
     pub fn allows_follower_read(&self) -> bool {
         self.replica_read || self.stale_read
     }
-
-    /// The former name of [`Self::allows_follower_read`].
-    #[deprecated(note = "renamed to `allows_follower_read`")]
-    pub fn takes_followers(&self) -> bool {
-        self.allows_follower_read()
-    }
 }

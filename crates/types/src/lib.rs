@@ -43,7 +43,6 @@ pub mod region;
 pub mod replicas;
 pub mod safe_points;
 pub mod seen;
-#[doc(hidden)]
 pub mod standby;
 pub mod sync;
 pub mod timestamp;
@@ -57,11 +56,7 @@ pub use error::{ErrorClass, RegionError};
 pub use health::{DiskLevel, HealthReport};
 pub use histogram::Histogram;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId};
-#[allow(deprecated, reason = "released name")]
-pub use incarnation::Standing;
 pub use incarnation::{Incarnation, RegistrationState};
-#[allow(deprecated, reason = "released name")]
-pub use inventory::Holds;
 pub use inventory::{Inventory, LogPoint, Replica, ReplicaContents};
 pub use key::KeyRange;
 pub use keyspace::KeyspaceState;
@@ -71,7 +66,3 @@ pub use region::{Peer, PeerRole, Region, RegionEpoch};
 pub use replicas::{ReplicaOverrides, ReplicaSegment};
 pub use seen::Seen;
 pub use timestamp::TimeStamp;
-
-// The names of these modules in release 0.1.0.
-#[doc(hidden)]
-pub use {incarnation as standing, parse as typed};

@@ -36,10 +36,6 @@ pub const BATCH_MESSAGE_BYTES_MAX: usize = 256 * MIB;
 /// pessimistic lock request returns. It covers a region of 144 MiB that is late to split.
 pub const COMMAND_RESPONSE_BYTES_MAX: usize = 192 * MIB;
 
-/// The former name of [`COMMAND_RESPONSE_BYTES_MAX`].
-#[deprecated(note = "renamed to `COMMAND_RESPONSE_BYTES_MAX`")]
-pub const COMMAND_ANSWER_BYTES_MAX: usize = COMMAND_RESPONSE_BYTES_MAX;
-
 /// The number of cursor steps that a read may take on its connection's thread before the read moves
 /// to the read pool. This many steps cost about as much as four thread switches.
 pub const READ_STEPS_INLINE: u64 = 512;
@@ -77,9 +73,6 @@ pub const GRPC_HEADER_BYTES_MAX: u32 = 16 * KIB as u32;
 /// store pauses for longer than the client's timeout.
 pub const GRPC_RESETS_WAITING_MAX: usize = 16 * KIB;
 
-/// The shortest client keepalive ping interval that is tolerated.
-pub const GRPC_PING_INTERVAL_MIN: Duration = Duration::from_secs(2);
-
 /// The maximum number of writes waiting for the Raft log, across all clients. It allows 64
 /// connections with 256 requests each.
 pub const WRITES_WAITING_MAX: usize = 16 * KIB;
@@ -106,10 +99,6 @@ pub const DISK_RESERVE_BYTES: u64 = 64 * MIB as u64;
 /// is available for other writes.
 pub const DISK_COMPACTION_RESERVE_BYTES: u64 = 48 * MIB as u64;
 
-/// The former name of [`DISK_COMPACTION_RESERVE_BYTES`].
-#[deprecated(note = "renamed to `DISK_COMPACTION_RESERVE_BYTES`")]
-pub const DISK_MERGE_RESERVE_BYTES: u64 = DISK_COMPACTION_RESERVE_BYTES;
-
 /// Leaders reject all writes when the free disk space falls below this amount. Between this limit
 /// and [`DISK_RESERVE_BYTES`], leaders still accept commits, rollbacks, transaction heartbeats and
 /// deletes. The difference is enough for several hundred thousand of these writes, even if no space
@@ -132,19 +121,8 @@ pub const STREAM_MESSAGES_WAITING_MAX: usize = 64;
 /// more responses are queued.
 pub const STREAM_RESPONSES_MAX: usize = 256;
 
-/// The former name of [`STREAM_RESPONSES_MAX`].
-#[deprecated(note = "renamed to `STREAM_RESPONSES_MAX`")]
-pub const STREAM_ANSWERS_MAX: usize = STREAM_RESPONSES_MAX;
-
 /// The size at which no more responses are added to a BatchCommands message.
 pub const STREAM_RESPONSE_BYTES_MAX: usize = MIB;
-
-/// The former name of [`STREAM_RESPONSE_BYTES_MAX`].
-#[deprecated(note = "renamed to `STREAM_RESPONSE_BYTES_MAX`")]
-pub const STREAM_ANSWER_BYTES_MAX: usize = STREAM_RESPONSE_BYTES_MAX;
-
-/// Unused, because range deletions are no longer batched. Kept for programs that refer to it.
-pub const DELETE_RANGE_BATCH_BYTES: usize = 4 * MIB;
 
 /// The maximum number of timestamps per TSO request, which is one millisecond's worth. The logical
 /// part has 18 bits, and logical 0 is never allocated.
@@ -181,10 +159,6 @@ pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// they have seen. A live store reconnects within [`TRANSPORT_RETRY_MAX`] and scans its regions in
 /// a second or two.
 pub const ID_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The former name of [`ID_RECOVERY_TIMEOUT`].
-#[deprecated(note = "renamed to `ID_RECOVERY_TIMEOUT`")]
-pub const LEARNING_MAX: Duration = ID_RECOVERY_TIMEOUT;
 
 /// The number of IDs that the scheduler skips if stores may be using IDs that they have not
 /// reported. It exceeds the number of IDs allocated between two backups, even if the backups are
@@ -312,17 +286,9 @@ pub const OPERATOR_RECORD_TTL: Duration = Duration::from_secs(10 * 60);
 /// which is safe because unfinished steps are resent.
 pub const OPERATOR_STEPS_WAITING_MAX: usize = 4 * KIB;
 
-/// The former name of [`OPERATOR_STEPS_WAITING_MAX`].
-#[deprecated(note = "renamed to `OPERATOR_STEPS_WAITING_MAX`")]
-pub const ORDERS_WAITING_MAX: usize = OPERATOR_STEPS_WAITING_MAX;
-
 /// The maximum number of operator steps queued on one store's heartbeat stream. If the store falls
 /// further behind, steps are dropped and resent later.
 pub const STORE_OPERATOR_STEPS_WAITING_MAX: usize = KIB;
-
-/// The former name of [`STORE_OPERATOR_STEPS_WAITING_MAX`].
-#[deprecated(note = "renamed to `STORE_OPERATOR_STEPS_WAITING_MAX`")]
-pub const ORDERS_OF_STORE_WAITING_MAX: usize = STORE_OPERATOR_STEPS_WAITING_MAX;
 
 /// The maximum number of region heartbeats from one stream that may wait for the scheduler's log at
 /// the same time. These heartbeats share one fsync.
@@ -336,10 +302,6 @@ pub const REGION_REPORTS_WAITING_MAX: usize = 64 * KIB;
 /// The maximum number of splits for which a store concurrently requests IDs from the scheduler.
 /// Other regions retry at their next split check.
 pub const SPLITS_IN_FLIGHT_MAX: usize = 64;
-
-/// The former name of [`SPLITS_IN_FLIGHT_MAX`].
-#[deprecated(note = "renamed to `SPLITS_IN_FLIGHT_MAX`")]
-pub const SPLITS_UNDER_WAY_MAX: usize = SPLITS_IN_FLIGHT_MAX;
 
 /// The maximum number of requests waiting for locks on one store. Further requests immediately get
 /// an error with the conflicting lock.
@@ -402,14 +364,6 @@ pub const SNAPSHOT_SENDS_MAX: usize = 4;
 /// The maximum number of snapshots that a store receives concurrently, from all other stores
 /// combined.
 pub const SNAPSHOT_RECEIVES_MAX: usize = 4;
-
-/// A former limit on the snapshots that wait to be sent.
-#[deprecated(note = "a snapshot is generated only when it can be sent")]
-pub const SNAPSHOT_SENDS_WAITING_MAX: usize = 256;
-
-/// A former limit on how long a snapshot waits to be sent.
-#[deprecated(note = "a snapshot is generated only when it can be sent")]
-pub const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long a snapshot transfer may stall before it is aborted.
 pub const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(20);

@@ -53,12 +53,6 @@ pub fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c == ';' || c.is_whitespace()).filter(|one| !one.is_empty())
 }
 
-/// The former name of [`split_list`].
-#[deprecated(note = "renamed to `split_list`")]
-pub fn several(text: &str) -> impl Iterator<Item = &str> {
-    split_list(text)
-}
-
 /// Extracts `HOST:PORT` from an address or an `http` URL.
 ///
 /// # Errors

@@ -6,7 +6,7 @@
 /// Returns a message that identifies the invalid part and shows the correct syntax.
 pub fn key(text: &str) -> Result<Vec<u8>, String> {
     let Some(digits) = text.strip_prefix("0x") else { return unescape(text) };
-    from_hex(digits).filter(|key| !key.is_empty()).ok_or_else(|| {
+    hex::decode(digits).ok().filter(|key| !key.is_empty()).ok_or_else(|| {
         format!(
             "\"{text}\" is not hexadecimal; to use it as a literal key, write \\x30{}",
             &text[1..]
@@ -58,8 +58,8 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
         'f' => 0x0c,
         'x' => {
             let digits: String = text.chars().skip(1).take(2).collect();
-            return match from_hex(&digits).as_deref() {
-                Some([byte]) => Ok((*byte, 3)),
+            return match hex::decode(&digits).as_deref() {
+                Ok([byte]) => Ok((*byte, 3)),
                 _ => Err(format!(
                     "invalid escape \"\\x{digits}\": \\x must be followed by two hexadecimal digits"
                 )),
@@ -91,7 +91,7 @@ pub fn from_url(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
-        let pair = after.get(..2).and_then(|pair| from_hex(std::str::from_utf8(pair).ok()?));
+        let pair = after.get(..2).and_then(|pair| hex::decode(pair).ok());
         rest = match (first, pair) {
             (b'%', Some(byte)) => {
                 out.extend(byte);
