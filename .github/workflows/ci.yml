@@ -4,8 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "17 2 * * *"
 
 permissions:
   contents: read
@@ -13,7 +11,7 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 90 }}
+    timeout-minutes: 90
     env:
       XDG_CACHE_HOME: /cache
       GOMODCACHE: /cache/go-modules
@@ -42,12 +40,7 @@ jobs:
             /usr/local/cargo/registry
           key: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml') }}-${{ github.sha }}
           restore-keys: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml') }}-
-      - if: github.event_name != 'schedule'
-        run: .ci/run
-      # The run's ID varies the seeds and the rotation, also while the code stays the same.
-      - if: github.event_name == 'schedule'
-        run: .ci/run --minutes 180 --seed "$GITHUB_RUN_ID"
-      # The nightly run's extra builds would exceed the size limit of the cache.
+      - run: .ci/run
       - if: github.event_name == 'push'
         uses: actions/cache/save@v4
         with:

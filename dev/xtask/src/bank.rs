@@ -17,7 +17,7 @@ use anyhow::Context;
 use crate::{
     clients::{encrypted, run_script},
     examples, go_clients,
-    programs::{self, BUILD_TIMEOUT, Engine},
+    programs::{self, BUILD_TIMEOUT},
     run::{Executed, cache, in_parallel, stream, with_timeout},
 };
 
@@ -43,7 +43,7 @@ const CLIENTS: [Client; 2] = [
 
 /// Runs the bank test.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     lint_go(&root.join("tests/clients"))?;
 
     let mut programs = Vec::new();
@@ -66,7 +66,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
 /// Runs client-go without faults: the examples from the documentation, and transfers over TLS.
 pub(crate) fn client_go(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let out_dir = cache("clients/bank-client-go")?;
     let program = go(&root.join("tests/clients"), &out_dir)?;
     let examples = go_examples(root, &binary, &out_dir)?;

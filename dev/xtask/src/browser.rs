@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context;
 
 use crate::{
-    programs::{self, Engine},
+    programs,
     run::{Executed, capture, stream, with_timeout},
 };
 
@@ -34,7 +34,7 @@ pub(crate) fn grafana(root: &Path) -> anyhow::Result<Executed> {
 
 /// Runs the tests in `file`, and returns their number.
 fn node_test(root: &Path, file: &Path) -> anyhow::Result<u64> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let mut node = with_timeout(TIMEOUT, "node");
     let output =
         stream(node.env("TINYKV", binary).args(["--test", "--test-reporter=tap"]).arg(file))?;

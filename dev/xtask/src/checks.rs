@@ -6,10 +6,8 @@ use anyhow::ensure;
 
 use crate::{
     cluster::Cluster,
-    faults::{self, Scenario},
-    programs::{self, BUILD_TIMEOUT, Engine, Profile},
+    programs::{self, BUILD_TIMEOUT, Profile},
     run::{Command, Executed, cargo, stream, stream_all, tests_passed, with_timeout},
-    suites::Budget,
     tidy,
 };
 
@@ -68,9 +66,9 @@ const ITERATIONS: [(&str, u64); 12] = [
 
 /// Runs all workspace tests. Randomised tests run `times` times as many iterations as usual. If
 /// `times` is above 1, also raises the fault limit of the transaction interleaving tests.
-pub(crate) fn test(root: &Path, times: u64) -> anyhow::Result<Executed> {
+pub(crate) fn test(root: &Path, times: u64, seed: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
-    command.args(["test", "--workspace"]);
+    command.args(["test", "--workspace"]).env("PROPTEST_RNG_SEED", seed.to_string());
     if times > 1 {
         for (name, default) in ITERATIONS {
             command.env(name, (default * times).to_string());
@@ -103,21 +101,13 @@ fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Execute
     Ok(Executed::new(passed, description).with_skips(&skips))
 }
 
-/// Lints the `rocksdb` feature, runs the tests that use RocksDB, and crashes a store on it.
-pub(crate) fn rocksdb(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
-    const CRASHES: u64 = 10;
-
-    // Both commands select the same packages, so that ccache can reuse RocksDB's objects.
-    let selection = ["--profile=quick", "-p", "engine", "-p", "storage", "--features", "rocksdb"];
+/// Lints and tests the converter of RocksDB directories. Only this suite needs a C++ compiler.
+pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
+    let selection = ["-p", "migrate", "--features", "rocksdb"];
     let mut clippy = cargo(root, BUILD_TIMEOUT);
     stream(clippy.arg("clippy").args(selection).args(["--all-targets", "--", "-D", "warnings"]))?;
     let mut test = cargo(root, BUILD_TIMEOUT);
-    let passed = tests_passed(&stream(test.arg("test").args(selection).arg("rocksdb"))?)?;
-
-    for scenario in [Scenario::Kill, Scenario::PowerCut] {
-        faults::store(root, scenario, Engine::RocksDb, Budget { amount: CRASHES, ..budget })?;
-    }
-    Ok(Executed::new(passed, format!("tests on RocksDB, {CRASHES} kills and {CRASHES} power cuts")))
+    run_tests(test.arg("test").args(selection).arg("rocksdb"), "tests of the converter")
 }
 
 /// Lints `dev/raft-interop`, and runs `seeds` simulations of groups that mix our Raft with raft-rs.
@@ -141,7 +131,7 @@ pub(crate) fn binary(root: &Path, profile: Profile) -> anyhow::Result<Executed> 
         return Ok(Executed::skipped(format!("{} replaces the build", binary.display())));
     }
 
-    let binary = programs::build_with(root, profile, Engine::Default)?;
+    let binary = programs::build_with(root, profile)?;
     let cluster = Cluster::start(&binary, &[])?;
     let tinykv = |arguments: &[&str]| {
         let mut command = with_timeout(Duration::from_mins(2), &binary);

@@ -34,7 +34,7 @@ use serde::Deserialize;
 use crate::{
     cluster::Cluster,
     examples,
-    programs::{self, BUILD_TIMEOUT, Engine},
+    programs::{self, BUILD_TIMEOUT},
     run::{
         Command, Executed, cache, capture, cargo, in_parallel, stream, tests_passed, with_timeout,
     },
@@ -93,7 +93,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
 /// Runs the Rust and Python client tests.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let cache = cache("clients")?;
     let surrealdb = surrealdb(&binary, &cache)?;
     let python = python(root, &binary, &cache)?;
@@ -155,14 +155,14 @@ pub(crate) fn run_script(
 
 /// Runs JuiceFS against a cluster of three stores, while the stores are killed and restarted.
 pub(crate) fn juicefs(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let program = venv(&cache("clients")?, JUICEFS)?.with_file_name("juicefs");
     Ok(Executed::new(run_script(root, "juicefs.py", &binary, &[program])?, "checks with JuiceFS"))
 }
 
 /// Tests backup and restore against a mock S3 server.
 pub(crate) fn s3(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let server = venv(&cache("clients")?, MOTO)?.with_file_name("moto_server");
     Ok(Executed::new(run_script(root, "s3.py", &binary, &[server])?, "S3 backup checks"))
 }

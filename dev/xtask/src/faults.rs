@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
-    programs::{self, Engine, Profile},
+    programs::{self, Profile},
     run::{Executed, stream, with_timeout},
     suites::Budget,
 };
@@ -46,12 +46,7 @@ struct StoreReport {
 }
 
 /// Runs a single store under load, and injects the fault `scenario` into it once per round.
-pub(crate) fn store(
-    root: &Path,
-    scenario: Scenario,
-    engine: Engine,
-    budget: Budget,
-) -> anyhow::Result<Executed> {
+pub(crate) fn store(root: &Path, scenario: Scenario, budget: Budget) -> anyhow::Result<Executed> {
     let file_systems: &[&str] =
         if scenario == Scenario::DiskFull { &["ext4", "xfs"] } else { &["ext4"] };
     let rounds = u32::try_from(budget.amount.div_ceil(file_systems.len() as u64))?;
@@ -59,20 +54,17 @@ pub(crate) fn store(
 
     let mut total = StoreReport::default();
     for file_system in file_systems {
-        let mut name = format!("{}-{}", scenario.name(), engine.name());
+        let mut name = scenario.name().to_owned();
         if file_systems.len() > 1 {
             name += &format!("-{file_system}");
         }
-        let mut arguments = vec![
+        let arguments = [
             format!("--one-store={}", scenario.name()),
             format!("--rounds={rounds}"),
             format!("--file-system={file_system}"),
         ];
-        if engine == Engine::RocksDb {
-            arguments.push("--engine=rocksdb".to_owned());
-        }
 
-        let report: StoreReport = chaos(root, engine, budget.seed, &name, &arguments, limit)?;
+        let report: StoreReport = chaos(root, budget.seed, &name, &arguments, limit)?;
         total.rounds_executed += report.rounds_executed;
         total.acknowledged_writes += report.acknowledged_writes;
         total.lost += report.lost;
@@ -123,8 +115,7 @@ pub(crate) fn cluster_with(
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let mut arguments = vec![format!("--kills={kills}")];
     arguments.extend(flag.map(str::to_owned));
-    let report: ClusterReport =
-        chaos(root, Engine::Default, budget.seed, "cluster", &arguments, limit)?;
+    let report: ClusterReport = chaos(root, budget.seed, "cluster", &arguments, limit)?;
 
     let missing: Vec<_> = report
         .nemeses
@@ -178,8 +169,7 @@ pub(crate) fn schedulers(root: &Path, budget: Budget) -> anyhow::Result<Executed
     let interval = Duration::from_secs(if Profile::selected() == Profile::Quick { 6 } else { 20 });
     let limit = (ROUND_TIMEOUT + interval) * u32::try_from(losses)?.max(10);
     let arguments = [format!("--losses={losses}"), format!("--every={}", interval.as_secs())];
-    let report: SchedulerReport =
-        chaos(root, Engine::Default, budget.seed, "schedulers", &arguments, limit)?;
+    let report: SchedulerReport = chaos(root, budget.seed, "schedulers", &arguments, limit)?;
 
     ensure!(
         report.losses >= losses,
@@ -212,8 +202,7 @@ pub(crate) fn upgrade(root: &Path, commit: &str, budget: Budget) -> anyhow::Resu
     let older = programs::release(root, commit)?;
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}"), format!("--older={}", older.display())];
-    let report: ClusterReport =
-        chaos(root, Engine::Default, budget.seed, "upgrade", &arguments, limit)?;
+    let report: ClusterReport = chaos(root, budget.seed, "upgrade", &arguments, limit)?;
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(count("raise-level") > 0, "the feature level was not raised");
 
@@ -253,7 +242,7 @@ const MERGE_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 pub(crate) fn emptied_regions(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let arguments = [format!("--emptied-regions={EMPTIED_REGIONS}")];
     let report: EmptiedReport =
-        chaos(root, Engine::Default, budget.seed, "emptied", &arguments, 6 * MERGE_TIME_MAX)?;
+        chaos(root, budget.seed, "emptied", &arguments, 6 * MERGE_TIME_MAX)?;
     let elapsed = Duration::from_millis(report.merged_after_ms);
     ensure!(elapsed <= MERGE_TIME_MAX, "the merges took {elapsed:?}, more than {MERGE_TIME_MAX:?}");
     let description = format!(
@@ -281,8 +270,7 @@ pub(crate) fn sick_stores(root: &Path, budget: Budget) -> anyhow::Result<Execute
     let faults = budget.amount;
     let limit = 5 * ROUND_TIMEOUT * u32::try_from(faults)?.max(5);
     let arguments = [format!("--sick-stores={faults}")];
-    let report: SickStoresReport =
-        chaos(root, Engine::Default, budget.seed, "sick-stores", &arguments, limit)?;
+    let report: SickStoresReport = chaos(root, budget.seed, "sick-stores", &arguments, limit)?;
     let description = format!(
         "lasting faults, {} replica moves, {} writes acknowledged, {} \
          transactions committed",
@@ -296,8 +284,7 @@ pub(crate) fn health(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let rounds = budget.amount;
     let limit = 5 * ROUND_TIMEOUT * u32::try_from(rounds)?.max(2);
     let arguments = [format!("--fault-free={rounds}"), format!("--outages={rounds}")];
-    let report: ClusterReport =
-        chaos(root, Engine::Default, budget.seed, "health", &arguments, limit)?;
+    let report: ClusterReport = chaos(root, budget.seed, "health", &arguments, limit)?;
     Ok(Executed::new(report.nemeses.get("outage").copied().unwrap_or(0), "outages")
         .with_skips(&report.skipped))
 }
@@ -311,8 +298,7 @@ struct DrillsReport {
 /// Carries out the manual's recovery procedures, also from damaged states and with interruptions.
 pub(crate) fn drills(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     let arguments = ["--drills".to_owned()];
-    let report: DrillsReport =
-        chaos(root, Engine::Default, budget.seed, "drills", &arguments, 60 * ROUND_TIMEOUT)?;
+    let report: DrillsReport = chaos(root, budget.seed, "drills", &arguments, 60 * ROUND_TIMEOUT)?;
     let objections = report.passed.values().filter(|outcome| *outcome != "completed").count();
     let description = format!("drills, {objections} with a rejected command or a warning");
     Ok(Executed::new(report.passed.len() as u64, description))
@@ -321,13 +307,12 @@ pub(crate) fn drills(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
 /// Runs the `chaos` binary against tinykv, and returns its JSON report.
 fn chaos<R: DeserializeOwned>(
     root: &Path,
-    engine: Engine,
     seed: u64,
     name: &str,
     arguments: &[String],
     limit: Duration,
 ) -> anyhow::Result<R> {
-    let binary = programs::build_tinykv(root, engine)?;
+    let binary = programs::build_tinykv(root)?;
     let harness = programs::harness(root)?.join("chaos");
     let report_file = programs::target_dir(root)?.join("xtask").join(format!("chaos-{name}.json"));
     let mut command = with_timeout(limit, harness);

@@ -32,18 +32,11 @@ pub(crate) fn check_unchanged(root: &Path, commit: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Derives a seed from the tree hash of `HEAD`. That hash depends only on the committed contents,
-/// so a local run uses the same seed as CI. The seed has 48 bits, so adding a count cannot overflow.
-pub(crate) fn seed(root: &Path) -> u64 {
+/// Derives a number from the tree hash of `HEAD`, which depends only on the committed contents. The
+/// number has 48 bits, so adding a count of seeds cannot overflow.
+pub(crate) fn tree_number(root: &Path) -> u64 {
     let tree = git(root, &["rev-parse", "HEAD^{tree}"]).unwrap_or_default();
     tree.get(..12).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
-}
-
-/// Returns true only if git confirms that the shipped files are the same as at `commit`.
-pub(crate) fn has_same_product(root: &Path, commit: &str) -> bool {
-    let product = ["crates", "proto", "packaging", "Cargo.*", ".cargo", "rust-toolchain.toml"];
-    let tests = [":!*/tests/*", ":!*/tests.rs"];
-    git(root, &[&["diff", "--quiet", commit, "--"], &product[..], &tests].concat()).is_ok()
 }
 
 /// Commits a new file in a test's repository.

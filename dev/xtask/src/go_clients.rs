@@ -18,7 +18,7 @@ use anyhow::ensure;
 use crate::{
     clients::{interpreter, run_script},
     cluster::Cluster,
-    programs::{self, BUILD_TIMEOUT, Engine},
+    programs::{self, BUILD_TIMEOUT},
     run::{Executed, cache, capture, cargo, stream, with_timeout},
 };
 
@@ -38,7 +38,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Runs the three short programs.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let etcd = run_script(root, "etcd_failover.py", &binary, &[build(root, "etcd")?])?;
     pipelined(root, &binary)?;
     copy_through_proxy(root, &binary)?;
@@ -48,7 +48,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
 /// Runs the soak test, and replaces the manual's curves if it passes.
 pub(crate) fn soak(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     stream(cargo(root, BUILD_TIMEOUT).args(["build", "--release", "-p", "check", "--bins"]))?;
     let target_dir = programs::target_dir(root)?;
     let checker = target_dir.join("release/check-registers");

@@ -61,7 +61,7 @@ impl Crate {
 /// Reports each crate that the binary can link, but whose licence is not allowed.
 pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for linked in linked_crates(root, "rocksdb,jemalloc")? {
+    for linked in linked_crates(root, "rocksdb")? {
         if !is_satisfied(linked.licence(), ALLOWED) {
             let message = format!("{} has {}, which is not allowed", linked.name, linked.licence());
             findings.push(Finding::new("Cargo.lock", message));

@@ -1,7 +1,7 @@
 //! Development tasks, run with `cargo xtask`.
 //!
 //! - `ci` runs the checks that every change must pass.
-//! - `release-run` runs the suites before a release, and records their results.
+//! - `release-run` runs the suites before a release.
 //! - `tidy` checks repository conventions that the compiler does not.
 //! - `clients` runs third-party TiKV clients against tinykv.
 //! - `figures` runs the benchmarks, and generates the manual's tables from the results.
@@ -31,7 +31,6 @@ mod lint;
 mod macos;
 mod package;
 mod programs;
-mod public_api;
 mod release_run;
 mod releases;
 mod run;
@@ -55,8 +54,7 @@ struct Cli {
 enum Command {
     /// Run the checks that every change must pass.
     Ci(ci::CiArgs),
-    /// Run the suites on release builds, and record their results. Fails if one is skipped.
-    #[command(alias = "campaign")]
+    /// Run the suites on release builds, with new seeds. Fails if one is skipped.
     ReleaseRun(release_run::ReleaseRunArgs),
     /// Check repository conventions, for example that crate dependencies and on-disk formats match
     /// the documentation.

@@ -24,7 +24,7 @@ use self::deps::SystemDeps;
 use crate::{
     clients::copy_dir,
     licences,
-    programs::{Engine, PYTHON_MODULE, build_python_module, build_tinykv, target_dir},
+    programs::{PYTHON_MODULE, build_python_module, build_tinykv, target_dir},
     run::{capture, with_timeout},
 };
 
@@ -61,7 +61,7 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
         Some(dir) => dir.join("tinykv"),
         None if args.pgo => optimised::portable_with_pgo(root)?,
         None if args.portable => optimised::portable(root)?,
-        None => build_tinykv(root, Engine::Default)?,
+        None => build_tinykv(root)?,
     };
     let module = match args.binaries.as_ref().map(|dir| dir.join(PYTHON_MODULE)) {
         Some(built) if built.exists() => built,

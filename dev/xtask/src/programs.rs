@@ -21,25 +21,6 @@ use crate::{
 /// The build timeout. A cold build of RocksDB takes up to 45 minutes on two cores.
 pub(crate) const BUILD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// The storage engine to build and run tinykv with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Engine {
-    /// The default engine, which the released packages use.
-    Default,
-    /// RocksDB, selected with `storage.engine = "rocksdb"`.
-    RocksDb,
-}
-
-impl Engine {
-    /// Returns the engine's name, as used in the file names of chaos reports.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Engine::Default => "default",
-            Engine::RocksDb => "rocksdb",
-        }
-    }
-}
-
 /// The builds that the suites run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
@@ -87,25 +68,20 @@ pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the path of the `tinykv` binary under test.
-pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
-    match (engine, given(TINYKV_VARIABLE)?) {
-        (Engine::Default, Some(binary)) => Ok(binary),
-        (Engine::Default, None) => build_with(root, Profile::selected(), engine),
-        // No package has RocksDB, and its suites judge no speed, so they need no second release build.
-        (Engine::RocksDb, _) => build_with(root, Profile::Quick, engine),
+pub(crate) fn build_tinykv(root: &Path) -> anyhow::Result<PathBuf> {
+    match given(TINYKV_VARIABLE)? {
+        Some(binary) => Ok(binary),
+        None => build_with(root, Profile::selected()),
     }
 }
 
 /// Builds `tinykv` with `profile`, and returns its path.
-pub(crate) fn build_with(root: &Path, profile: Profile, engine: Engine) -> anyhow::Result<PathBuf> {
+pub(crate) fn build_with(root: &Path, profile: Profile) -> anyhow::Result<PathBuf> {
     let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["build", "--profile", profile.name(), "-p", "tinykv", "--bin", "tinykv"]);
-    if engine == Engine::RocksDb {
-        command.args(["--features", "rocksdb"]);
-    }
 
     let output = target_dir(root)?.join(profile.name());
-    Ok(build_once(&mut command, &output, engine.name(), &["tinykv"])?.join("tinykv"))
+    Ok(build_once(&mut command, &output, "product", &["tinykv"])?.join("tinykv"))
 }
 
 /// Runs a build, unless this process has done so before. Returns a directory with links to the
@@ -176,27 +152,15 @@ pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(&source)?;
     capture(with_timeout(BUILD_TIMEOUT, "tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
 
-    // The first releases have no quick profile.
-    let has_quick = fs::read_to_string(source.join("Cargo.toml"))?.contains("[profile.quick]");
-    let profile = if has_quick { "quick" } else { "release" };
     let target = source.join("target");
     let mut command = cargo(&source, BUILD_TIMEOUT);
-    command.args([
-        "build",
-        "--profile",
-        profile,
-        "-p",
-        "tinykv",
-        "--bin",
-        "tinykv",
-        "--target-dir",
-    ]);
+    command.args(["build", "--profile=quick", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
     stream(command.arg(&target))?;
 
     // Copy the binary to a temporary name and then rename it, so that an interrupted copy never
     // leaves a partial binary in the cache.
     let built = dir.join("tinykv.new");
-    fs::copy(target.join(profile).join("tinykv"), &built)?;
+    fs::copy(target.join("quick/tinykv"), &built)?;
     fs::rename(&built, &kept)?;
     fs::remove_dir_all(&source)?;
     fs::remove_file(&archive)?;

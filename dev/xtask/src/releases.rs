@@ -11,11 +11,6 @@ pub(crate) fn commits(root: &Path) -> anyhow::Result<Vec<String>> {
     parse(&fs::read_to_string(root.join(PAGE)).with_context(|| format!("cannot read {PAGE}"))?)
 }
 
-/// Returns the commit of the first release, which predates feature levels.
-pub(crate) fn first(root: &Path) -> anyhow::Result<String> {
-    Ok(commits(root)?.remove(0))
-}
-
 /// Returns the commit of the newest release.
 pub(crate) fn last(root: &Path) -> anyhow::Result<String> {
     Ok(commits(root)?.pop().expect("the table should list a release"))
@@ -44,6 +39,6 @@ mod tests {
         assert_eq!(parse(table).unwrap(), ["abcdef01", "abcdef02"]);
         assert!(parse(&format!("{table}| 3 | main |")).is_err());
         assert!(parse("").is_err());
-        assert_eq!(first(&crate::root()).unwrap(), "72e65b4a");
+        assert_eq!(commits(&crate::root()).unwrap()[0], "72e65b4a");
     }
 }

@@ -92,7 +92,7 @@ pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
 /// Runs the simulator once for each seed in `budget`, with all fault types enabled.
 pub(crate) fn seeds(root: &Path, world: World, budget: Budget) -> anyhow::Result<Executed> {
     let mut command = simulator(root, world)?;
-    let from = budget.from.to_string();
+    let from = budget.seed.to_string();
     let count = budget.amount.to_string();
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
     if world == World::StaleLeaders {

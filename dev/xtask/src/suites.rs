@@ -7,10 +7,9 @@ mod prerequisite;
 mod summary;
 mod table;
 
-use std::{path::Path, thread};
+use std::{path::Path, sync::Mutex, thread};
 
 use anyhow::ensure;
-use serde::{Deserialize, Serialize};
 
 use self::prerequisite::Prerequisite;
 pub(crate) use self::{
@@ -27,10 +26,10 @@ pub(crate) struct Suite {
     /// When CI runs the suite.
     pub trigger: Trigger,
     pub lane: Lane,
-    /// The suite's length in CI and in the shortest release run. The duration includes the suite's
+    /// The suite's length in CI and in a short release run. The duration includes the suite's
     /// own builds, except for those that CI or an earlier release run has cached.
     pub short: Length,
-    /// The suite's length in a release run without a time limit.
+    /// The suite's length in a release run.
     pub full: Length,
     needs: &'static [Prerequisite],
     run: Runner,
@@ -39,19 +38,15 @@ pub(crate) struct Suite {
 /// Runs a suite, given the workspace root.
 type Runner = fn(&Path, Budget) -> anyhow::Result<Executed>;
 
-/// The condition under which CI runs a suite.
+/// The condition under which CI runs a suite. The release run includes all suites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trigger {
     /// In every run.
     Always,
     /// When its turn comes. Every run has one of these suites, so each must be short.
     Rotation,
-    /// If the run has time to spare, as the nightly one does.
-    Nightly,
-    /// Only with `--only`. The release run includes the suite.
+    /// Only with `--only`.
     Never,
-    /// Only with `--only`, also in a release run, because the suite needs the machine for hours.
-    Separate,
 }
 
 /// How a suite shares the machine. A run starts the lanes in this order.
@@ -77,15 +72,14 @@ pub(crate) struct Length {
 }
 
 /// The parameters for one run of a suite.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     /// The number of rounds, kills or seeds to run.
     pub amount: u64,
     /// Whether `amount` is the suite's full length.
     pub is_full: bool,
-    /// The first simulator seed.
-    pub from: u64,
-    /// The seed of the chaos harness, and of the samples of mutants and test files.
+    /// The first simulator seed. It also seeds the chaos harness, and selects samples of mutants
+    /// and test files.
     pub seed: u64,
 }
 
@@ -103,7 +97,7 @@ impl Suite {
         Suite { name, description, trigger, lane, short: length, full: length, needs: &[], run }
     }
 
-    /// Sets the amount for CI, which is also the minimum for a release run, and the full length.
+    /// Sets the amount for CI, and the full length.
     pub(crate) const fn scaled(self, short: u64, full: u64, full_minutes: u64) -> Suite {
         Suite {
             short: Length { amount: short, ..self.short },
@@ -120,12 +114,9 @@ impl Suite {
         Suite { needs, ..self }
     }
 
-    /// Returns the budget at a `scale` from 0, the shortest length, to 1, the full length.
-    pub(crate) fn budget(&self, scale: f64, from: u64, seed: u64) -> Budget {
-        assert!((0.0..=1.0).contains(&scale), "the scale {scale} is out of range");
-        let extra = (self.full.amount - self.short.amount) as f64 * scale;
-        let amount = self.short.amount + extra as u64;
-        Budget { amount, is_full: amount == self.full.amount, from, seed }
+    /// Returns the budget for one of this suite's lengths.
+    pub(crate) fn budget(&self, Length { amount, .. }: Length, seed: u64) -> Budget {
+        Budget { amount, is_full: amount == self.full.amount, seed }
     }
 
     /// Returns the reason to skip the suite, if a prerequisite is missing. Builds nothing.
@@ -150,23 +141,34 @@ impl Suite {
     }
 }
 
-/// Calls `run` for each suite in its [`Lane`]. An error ends the lane, and prevents the later lanes.
+/// Calls `run` for each suite in its [`Lane`]. After a failure, starts no further suite unless
+/// `keep_going` is set.
 pub(crate) fn schedule(
     suites: &[&Suite],
-    run: impl Fn(&Suite) -> anyhow::Result<()> + Sync,
-) -> anyhow::Result<()> {
-    let run_lane =
-        |lane| suites.iter().copied().filter(|suite| suite.lane == lane).try_for_each(&run);
+    keep_going: bool,
+    run: impl Fn(&Suite) -> Outcome + Sync,
+) -> Summary {
+    let shared = Mutex::new(Summary::default());
+    let summary = || shared.lock().expect("no suite runs under this lock");
+    let run_lane = |lane| {
+        for suite in suites.iter().filter(|suite| suite.lane == lane) {
+            if keep_going || summary().check_failures().is_ok() {
+                let outcome = run(suite);
+                summary().push(outcome);
+            }
+        }
+    };
 
-    run_lane(Lane::Setup)?;
+    run_lane(Lane::Setup);
     thread::scope(|scope| {
-        let background = scope.spawn(|| {
+        scope.spawn(|| {
             lower_priority();
-            run_lane(Lane::Background)
+            run_lane(Lane::Background);
         });
-        run_lane(Lane::Foreground).and(background.join().expect("a suite should not panic"))
-    })?;
-    run_lane(Lane::Alone)
+        run_lane(Lane::Foreground);
+    });
+    run_lane(Lane::Alone);
+    std::mem::take(&mut summary())
 }
 
 /// Gives the calling thread and its child processes the lowest CPU priority. Only Linux has a

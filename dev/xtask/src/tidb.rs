@@ -6,7 +6,7 @@ use anyhow::Context;
 
 use crate::{
     clients::venv,
-    programs::{self, Engine},
+    programs,
     run::{Executed, cache, stream, with_timeout},
     suites::Budget,
 };
@@ -29,8 +29,7 @@ pub(crate) fn run(root: &Path, budget: Budget) -> anyhow::Result<Executed> {
     if !budget.is_full {
         command.args([format!("--sample={}", budget.amount), format!("--seed={}", budget.seed)]);
     }
-    let output =
-        stream(command.arg("--tinykv").arg(programs::build_tinykv(root, Engine::Default)?))?;
+    let output = stream(command.arg("--tinykv").arg(programs::build_tinykv(root)?))?;
 
     // The last line is "4 of 4 suites passed".
     let passed = output.lines().last().and_then(|line| line.split_once(" of ")?.0.parse().ok());

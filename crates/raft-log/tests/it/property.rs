@@ -1,7 +1,7 @@
 //! A property test that compares the log with the model under random appends, syncs, maintenance,
 //! restarts and power loss.
 
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
 use runtime::{Rng, sim::SimFs};
 
 use super::model::{Model, Op, any_len, batch, open, small};
@@ -123,13 +123,8 @@ fn run(events: &[Event]) {
     assert_eq!(Model::from_log(&log).unwrap(), history.current());
 }
 
-/// Returns a config with a fixed seed, unless `PROPTEST_RNG_SEED` overrides it.
 fn config() -> ProptestConfig {
-    let mut config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
-    if config.rng_seed == RngSeed::Random {
-        config.rng_seed = RngSeed::Fixed(0x7a17);
-    }
-    config
+    ProptestConfig { failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
-use proptest::{collection::vec, option, prelude::*, test_runner::RngSeed};
+use proptest::{collection::vec, option, prelude::*};
 use runtime::Clock;
 use storage::{KvPair, Proposal, RawScan, Swapped};
 use types::{ApiMode, Bytes, RequestContext};
@@ -191,7 +191,7 @@ impl World {
                 let (start, end) = (self.key(start), self.key(start + len));
                 self.model.remove_range(&start, &end);
                 storage
-                    .unsafe_destroy_range(start, end, types::FeatureLevel::NEWEST)
+                    .unsafe_destroy_range(start, end)
                     .wait()
                     .unwrap();
             }
@@ -305,9 +305,6 @@ fn check(api: ApiMode, actions: Vec<Action>) {
 /// `PROPTEST_CASES` is set.
 fn config() -> ProptestConfig {
     let mut config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
-    if config.rng_seed == RngSeed::Random {
-        config.rng_seed = RngSeed::Fixed(0x9e37);
-    }
     if config.cases == 256 {
         config.cases = 120;
     }

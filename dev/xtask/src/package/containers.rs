@@ -8,8 +8,7 @@ use anyhow::Context;
 use super::smoke_test::passed;
 use crate::{
     clients::venv,
-    programs::{self, Engine},
-    releases,
+    programs, releases,
     run::{Command, Executed, cache, capture, with_timeout},
 };
 
@@ -22,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     capture(unshare().arg("true")).context("cannot create namespaces")?;
 
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let commit = releases::last(root)?;
     let previous = programs::release(root, &commit)?;
     let upgrade = ["--from", &commit, &previous.to_string_lossy()];

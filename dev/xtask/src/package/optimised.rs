@@ -27,7 +27,7 @@ const OLDEST_GLIBC: &str = "2.17";
 /// The workloads that are run to record the PGO profile, as `tinykv bench` arguments. The list must
 /// cover every common request type. If no workload executes a function, the compiler optimises that
 /// function for size instead of speed.
-const WORKLOADS: [&str; 13] = [
+const WORKLOADS: [&str; 12] = [
     "raw-get",
     "raw-get --no-load --clients 256 --batch 16",
     "raw-scan --no-load",
@@ -40,7 +40,6 @@ const WORKLOADS: [&str; 13] = [
     "ycsb-e --over txn",
     "sql-point",
     "sql-index",
-    "sql-aggregates",
 ];
 
 /// The timeout for each benchmark workload, and for each helper command such as `llvm-profdata`.

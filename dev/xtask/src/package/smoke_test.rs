@@ -8,7 +8,7 @@ use anyhow::Context;
 use super::{NOTICES, Packages, containers, pack};
 use crate::{
     clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
-    programs::{self, Engine},
+    programs,
     run::{Command, Executed, cache, capture, stream, with_timeout},
 };
 
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
 /// Packages the binary under test and smoke-tests each package.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root)?;
     let module = programs::build_python_module(root)?;
     let dir = cache("package")?;
     let Packages { deb, archive, wheel } = pack(root, &binary, &module, &dir.join("packages"))?;

@@ -3,33 +3,28 @@
 use std::{fmt, time::Duration};
 
 use anyhow::ensure;
-use serde::{Deserialize, Serialize};
 
 use crate::run::Executed;
 
 /// The result of one suite.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug)]
 pub(crate) struct Outcome {
-    pub suite: String,
+    suite: String,
     verdict: Verdict,
     details: String,
     seconds: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Passed,
     Failed,
     Skipped,
     PartlySkipped,
-    /// CI had no time left for an optional suite.
-    Omitted,
 }
 
 impl Verdict {
-    const ALL: [Verdict; 5] =
-        [Self::Passed, Self::Failed, Self::Skipped, Self::PartlySkipped, Self::Omitted];
+    const ALL: [Verdict; 4] = [Self::Passed, Self::Failed, Self::Skipped, Self::PartlySkipped];
 
     fn name(self) -> &'static str {
         match self {
@@ -37,7 +32,6 @@ impl Verdict {
             Verdict::Failed => "failed",
             Verdict::Skipped => "skipped",
             Verdict::PartlySkipped => "partly skipped",
-            Verdict::Omitted => "omitted",
         }
     }
 }
@@ -55,32 +49,6 @@ impl Outcome {
             Ok(executed) => (Verdict::Passed, executed.to_string()),
         };
         Outcome { suite: suite.to_owned(), verdict, details, seconds: elapsed.as_secs() }
-    }
-
-    /// Returns the outcome of an optional suite for which CI had no time.
-    pub(crate) fn omitted(suite: &str, details: String) -> Outcome {
-        Outcome { suite: suite.to_owned(), verdict: Verdict::Omitted, details, seconds: 0 }
-    }
-
-    /// Shortens each absolute path in the details to its file name, for a log that is published.
-    pub(crate) fn without_local_paths(self) -> Outcome {
-        let mut details = String::new();
-        for word in self.details.split_inclusive(char::is_whitespace) {
-            match word.rsplit_once('/') {
-                Some((_, name)) if word.starts_with('/') => details += name,
-                _ => details += word,
-            }
-        }
-        Outcome { details, ..self }
-    }
-
-    pub(crate) fn is_failure(&self) -> bool {
-        self.verdict == Verdict::Failed
-    }
-
-    /// Returns true if the suite passed, or if it did not fail and `allowed` accepts its skips.
-    pub(crate) fn is_accepted(&self, allowed: &[String]) -> bool {
-        self.verdict == Verdict::Passed || (!self.is_failure() && allowed.contains(&self.suite))
     }
 }
 
@@ -153,16 +121,9 @@ mod tests {
 
     #[test]
     fn only_a_complete_suite_passes() {
-        let counts = "suites: 1 passed, 1 failed, 1 skipped, 1 partly skipped, 0 omitted";
+        let counts = "suites: 1 passed, 1 failed, 1 skipped, 1 partly skipped";
         assert_eq!(summary().to_string().lines().last(), Some(counts));
         assert_eq!(summary().check_failures().unwrap_err().to_string(), "failed suites: empty");
-    }
-
-    #[test]
-    fn published_failure_keeps_only_relative_paths() {
-        let error = anyhow::anyhow!("/a/b/sim tests/tidb /c/tinykv: exit status: 1");
-        let outcome = Outcome::new("sim", Err(error), Duration::ZERO).without_local_paths();
-        assert_eq!(outcome.details, "sim tests/tidb tinykv: exit status: 1");
     }
 
     #[test]

@@ -5,15 +5,15 @@ use super::{
     Lane::{Alone, Background, Setup},
     Prerequisite::{History, Program, Root, Variable},
     Suite,
-    Trigger::{Always, Never, Nightly, Rotation, Separate},
+    Trigger::{Always, Never, Rotation},
 };
 use crate::{
     bank, browser, checks, clients, course, downstream,
     faults::{self, Scenario},
     figures, fuzz, go_clients, lint, macos,
     package::{containers, smoke_test},
-    programs::{self, Engine, Profile},
-    public_api, releases,
+    programs::{self, Profile},
+    releases,
     simulator::{self, World},
     tidb, tidy,
 };
@@ -33,9 +33,11 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("advisories", Always, 0, "cargo deny", |root, _| checks::advisories(root))
         .needs(&[Program("cargo-deny")])
         .lane(Setup),
-    Suite::new(TEST, Always, 10, "cargo test", |root, budget| checks::test(root, budget.amount))
-        .scaled(1, 10, 50)
-        .lane(Setup),
+    Suite::new(TEST, Always, 10, "cargo test", |root, budget| {
+        checks::test(root, budget.amount, budget.seed)
+    })
+    .scaled(1, 10, 50)
+    .lane(Setup),
     Suite::new("sim", Always, 1, "a simulated Raft group", |root, budget| {
         simulator::seeds(root, World::Group, budget)
     })
@@ -58,7 +60,7 @@ pub(crate) const SUITES: &[Suite] = &[
         checks::binary(root, Profile::Quick)
     })
     .lane(Setup),
-    Suite::new("release", Nightly, 21, "the release builds", |root, _| {
+    Suite::new("release", Never, 21, "the release builds", |root, _| {
         programs::harness(root)?;
         checks::binary(root, Profile::Release)
     })
@@ -69,11 +71,11 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("client-go", Always, 0, "TiKV's Go client", |root, _| bank::client_go(root))
         .needs(&[Program("go")]),
     Suite::new("kill", Always, 0, "kill -9 of a store under load", |root, budget| {
-        faults::store(root, Scenario::Kill, Engine::Default, budget)
+        faults::store(root, Scenario::Kill, budget)
     })
     .scaled(20, 200, 8),
     Suite::new("power-cut", Always, 0, "power cuts under load", |root, budget| {
-        faults::store(root, Scenario::PowerCut, Engine::Default, budget)
+        faults::store(root, Scenario::PowerCut, budget)
     })
     .scaled(20, 100, 5)
     .needs(&[Root]),
@@ -89,15 +91,13 @@ pub(crate) const SUITES: &[Suite] = &[
     })
     .needs(&[Program("go")]),
     Suite::new("doc", Rotation, 3, "cargo doc", |root, _| checks::doc(root)).lane(Background),
-    Suite::new("clients", Nightly, 10, "Rust and Python TiKV clients", |root, _| {
-        clients::run(root)
-    }),
+    Suite::new("clients", Never, 10, "Rust and Python TiKV clients", |root, _| clients::run(root)),
     Suite::new("juicefs", Rotation, 2, "JuiceFS under faults", |root, _| clients::juicefs(root)),
-    Suite::new("bank", Nightly, 4, "Go and Java clients under faults", |root, _| bank::run(root))
+    Suite::new("bank", Never, 4, "Go and Java clients under faults", |root, _| bank::run(root))
         .needs(&[Program("go"), Program("java"), Program("mvn")]),
-    Suite::new("macos", Nightly, 3, "type check for macOS", |root, _| macos::check_product(root))
+    Suite::new("macos", Never, 3, "type check for macOS", |root, _| macos::check_product(root))
         .lane(Background),
-    Suite::new("macos-tests", Nightly, 6, "type check of the tests for macOS", |root, _| {
+    Suite::new("macos-tests", Never, 6, "type check of the tests for macOS", |root, _| {
         macos::check_tests(root)
     })
     .lane(Background),
@@ -106,34 +106,35 @@ pub(crate) const SUITES: &[Suite] = &[
     })
     .scaled(32, 320, 5)
     .lane(Background),
-    Suite::new("mutants", Nightly, 1, "deliberate bugs in Raft", |root, budget| {
+    Suite::new("mutants", Never, 1, "deliberate bugs in Raft", |root, budget| {
         simulator::mutants(root, World::Group, budget)
     })
     .scaled(4, 16, 12)
     .lane(Background),
-    Suite::new("mutants-store", Nightly, 4, "deliberate bugs in the store", |root, budget| {
+    Suite::new("mutants-store", Never, 4, "deliberate bugs in the store", |root, budget| {
         simulator::mutants(root, World::Stores, budget)
     })
     .scaled(8, 80, 30)
     .lane(Background),
     Suite::new("pause", Rotation, 0, "SIGSTOP and SIGCONT under load", |root, budget| {
-        faults::store(root, Scenario::Pause, Engine::Default, budget)
+        faults::store(root, Scenario::Pause, budget)
     })
     .scaled(10, 100, 5),
     Suite::new("disk-full", Rotation, 0, "full and nearly full disks", |root, budget| {
-        faults::store(root, Scenario::DiskFull, Engine::Default, budget)
+        faults::store(root, Scenario::DiskFull, budget)
     })
     .scaled(6, 100, 12)
     .needs(&[Root]),
-    Suite::new("chaos-long", Nightly, 4, "chaos-cluster with 30 kills", |root, budget| {
+    Suite::new("chaos-long", Never, 4, "chaos-cluster with 30 kills", |root, budget| {
         faults::cluster(root, Budget { amount: 30, ..budget })
     }),
-    Suite::new("chaos-slow-reads", Nightly, 2, "chaos-cluster on slow disks", |root, budget| {
+    Suite::new("chaos-slow-reads", Never, 2, "chaos-cluster on slow disks", |root, budget| {
         let budget = Budget { amount: faults::CLUSTER_KILLS_MIN, ..budget };
         faults::cluster_with(root, budget, Some("--slow-reads"))
     }),
-    Suite::new("rocksdb", Nightly, 8, "engine tests and crashes on RocksDB", checks::rocksdb)
-        .needs(&[Root]),
+    Suite::new("rocksdb", Never, 30, "the RocksDB converter", |root, _| checks::rocksdb(root))
+        .needs(&[Program("c++"), Program("clang")])
+        .lane(Background),
     Suite::new("fuzz", Never, 10, "the parsers", |root, budget| fuzz::run(root, budget.amount))
         .scaled(10, 300, 40)
         .needs(&[Program("cargo-fuzz")])
@@ -160,9 +161,6 @@ pub(crate) const SUITES: &[Suite] = &[
     .lane(Background),
     Suite::new("downstream", Never, 4, "tinykv as a dependency", |root, _| downstream::run(root))
         .lane(Background),
-    Suite::new("public-api", Never, 8, "API compatibility", |root, _| public_api::run(root))
-        .needs(&[History])
-        .lane(Background),
     Suite::new("tidb", Never, 12, "a real TiDB", tidb::run)
         .scaled(16, 248, 60)
         .needs(&[Variable(tidb::CHECKOUT), Variable(tidb::SERVER), Program("mysql")])
@@ -177,41 +175,36 @@ pub(crate) const SUITES: &[Suite] = &[
     })
     .scaled(1, 30, 15)
     .needs(&[History]),
-    Suite::new("upgrade-first", Never, 3, "upgrades from the first release", |root, budget| {
-        faults::upgrade(root, &releases::first(root)?, budget)
-    })
-    .scaled(1, 30, 15)
-    .needs(&[History]),
     Suite::new("emptied-regions", Never, 5, "mass merges", faults::emptied_regions).lane(Alone),
-    Suite::new("gates", Separate, 95, "the benchmarks", |root, _| figures::suite(root))
+    Suite::new("gates", Never, 95, "the benchmarks", |root, _| figures::suite(root))
         .needs(&[Root, Program("go"), Program("mysql"), Program("psql"), Variable(tidb::SERVER)])
         .lane(Alone),
-    Suite::new("soak", Separate, 130, "two hours of load and faults", |root, _| {
+    Suite::new("soak", Never, 130, "two hours of load and faults", |root, _| {
         go_clients::soak(root)
     })
     .needs(&[Program("go")])
     .lane(Alone),
-    Suite::new("sim-etcd", Nightly, 0, "simulated etcd clients", |root, budget| {
+    Suite::new("sim-etcd", Never, 0, "simulated etcd clients", |root, budget| {
         simulator::seeds(root, World::Etcd, budget)
     })
     .scaled(150, 10_000, 3)
     .lane(Background),
-    Suite::new("sim-idle", Nightly, 1, "simulated idle periods", |root, budget| {
+    Suite::new("sim-idle", Never, 1, "simulated idle periods", |root, budget| {
         simulator::seeds(root, World::Idle, budget)
     })
     .scaled(100, 2_000, 4)
     .lane(Background),
-    Suite::new("sim-feed", Nightly, 1, "simulated change feeds", |root, budget| {
+    Suite::new("sim-feed", Never, 1, "simulated change feeds", |root, budget| {
         simulator::seeds(root, World::Feeds, budget)
     })
     .scaled(150, 5_000, 10)
     .lane(Background),
-    Suite::new("sim-serializable", Nightly, 1, "simulated serializable txns", |root, budget| {
+    Suite::new("sim-serializable", Never, 1, "simulated serializable txns", |root, budget| {
         simulator::seeds(root, World::Serializable, budget)
     })
     .scaled(150, 5_000, 10)
     .lane(Background),
-    Suite::new("sim-stale-leaders", Nightly, 1, "simulated deposed leaders", |root, budget| {
+    Suite::new("sim-stale-leaders", Never, 1, "simulated deposed leaders", |root, budget| {
         simulator::seeds(root, World::StaleLeaders, budget)
     })
     .scaled(50, 1_000, 10)

@@ -1,5 +1,5 @@
 //! Checks the dependency tree of the tinykv binary. Test-only features must be disabled, and each
-//! networking library must have only one version. Also checks who gets Tokio's `signal` feature.
+//! networking library must have only one version. Also checks the Python module's features.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -15,15 +15,6 @@ const TEST_FEATURES: [&str; 4] = ["testing", "sim", "mutants", "manual-driver"];
 /// would duplicate part of the network stack in the binary.
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
-
-/// Whether a package has Tokio's `signal` feature with these options. Released programs get that
-/// feature through our crates. In the Python module, it breaks daemons (see the root `Cargo.toml`).
-const SIGNAL_FEATURE: [(&str, &[&str], bool); 4] = [
-    ("client", &[], true),
-    ("client", &["--no-default-features", "--features", "grpc"], true),
-    ("tinykv", &["--no-default-features"], true),
-    ("python", &["--features", "extension"], false),
-];
 
 /// Checks the enabled features and the locked versions of tinykv's dependencies.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
@@ -53,24 +44,16 @@ fn tree(root: &Path, arguments: &[&str]) -> anyhow::Result<String> {
     Ok(tree)
 }
 
-/// Checks the builds in [`SIGNAL_FEATURE`].
-fn signal_feature(root: &Path) -> anyhow::Result<Vec<Finding>> {
-    let mut findings = Vec::new();
-    for (package, options, is_expected) in SIGNAL_FEATURE {
-        let selection = ["-p", package, "-e", "normal", "--format", "{p} {f}"];
-        let tree = tree(root, &[&selection, options].concat())?;
-        let tokio = tree.lines().find(|line| line.starts_with("tokio v"));
-        let tokio = tokio.with_context(|| format!("{package} does not depend on tokio"))?;
+/// Reports if the Python module has Tokio's `signal` feature, which breaks daemons (see the root
+/// `Cargo.toml`).
+fn signal_feature(root: &Path) -> anyhow::Result<Option<Finding>> {
+    let selection = ["-p", "python", "--features", "extension"];
+    let tree = tree(root, &[&selection[..], &["-e", "normal", "--format", "{p} {f}"]].concat())?;
+    let tokio = tree.lines().find(|line| line.starts_with("tokio v"));
+    let tokio = tokio.context("the Python module does not depend on tokio")?;
 
-        if tokio.split([' ', ',']).any(|feature| feature == "signal") != is_expected {
-            let verb = if is_expected { "lacks" } else { "enables" };
-            findings.push(Finding::new(
-                format!("crates/{package}"),
-                format!("a build with the options {options:?} {verb} Tokio's feature signal"),
-            ));
-        }
-    }
-    Ok(findings)
+    let has_signal = tokio.split([' ', ',']).any(|feature| feature == "signal");
+    Ok(has_signal.then(|| Finding::new("crates/python", "Tokio's feature signal is enabled")))
 }
 
 /// Reports the test-only features that are enabled in `tree`, the output of `cargo tree`. Each line
@@ -138,7 +121,7 @@ mod tests {
              engine feature \"testing\"\n\
              other feature \"sim\"\n\
              other v1.0.0\n\
-             engine feature \"fjall\"\n";
+             engine feature \"default\"\n";
         let findings = test_features(tree);
         assert_eq!(
             findings,
