@@ -85,12 +85,12 @@ def main(binary, scratch, moto):
             before = content(tinykv, a)
             fill(tinykv, a, scratch, "second", 100)
             done = json.loads(tinykv.run("backup", PLACE, "-e", a.endpoints, "-o", "json"))
-            checks.equal("only what is new is stored", 0 < done["new_pieces"] < done["pieces"], True)
+            checks.equal("only what is new is stored", 0 < done["new_chunks"] < done["chunks"], True)
 
             names = tinykv.run("backup", "list", PLACE, "-o", "plain").splitlines()
             checks.equal("both backups are listed", len(names), 2)
             verified = json.loads(tinykv.run("backup", "verify", PLACE, "-o", "json"))
-            checks.equal("they are whole", (verified["backups"], verified["damaged"]), (2, 0))
+            checks.equal("they are whole", (verified["backups"], verified["corrupt"]), (2, 0))
             tinykv.run("restore", PLACE, "--backup", names[0], "-e", b.endpoints)
             checks.equal("the first one has what was there", content(tinykv, b) == before, True)
             tinykv.run("restore", PLACE, "-e", b.endpoints)
@@ -100,7 +100,7 @@ def main(binary, scratch, moto):
             left = tinykv.run("backup", "list", PLACE, "-o", "plain").splitlines()
             checks.equal("the newest one stays", left, names[1:])
             verified = json.loads(tinykv.run("backup", "verify", PLACE, "-o", "json"))
-            checks.equal("and is whole", verified["damaged"], 0)
+            checks.equal("and is whole", verified["corrupt"], 0)
 
             refused = tinykv.ended("backup", PLACE, "-e", a.endpoints, without="AWS_SECRET_ACCESS_KEY")
             checks.equal("without a key nobody is asked", "AWS_SECRET_ACCESS_KEY is not set" in refused.stderr, True)

@@ -42,10 +42,6 @@ curl() {
 }
 """
 
-# The wording of release 0.2.0.
-REGION = "region 2 would have no quorum"
-OLD_STORE = "; store 4: its version is too old for this check, so use `tinykv probe` instead"
-
 
 def run(script: str, stubs: str, directory: Path, **env: str) -> subprocess.CompletedProcess[str]:
     command = ["bash", "-c", stubs + (FILES / script).read_text()]
@@ -73,19 +69,14 @@ def test_guard_needs_evidence(running: str, lost: str, error: str, tmp_path: Pat
     ("verdict", "ready", "is_replaced"),
     [
         ({"ok": True}, 3, True),
-        ({"reasons": ["reworded"], "codes": ["unsupported"]}, 3, True),
-        ({"reasons": ["reworded"], "codes": ["unsupported"]}, 1, False),
-        ({"reasons": [REGION + OLD_STORE] * 2, "codes": ["unsupported", "other"]}, 3, False),
-        ({"error": {"code": "TK4109"}}, 3, True),
-        ({"error": {"code": "TK2001", "message": "too old"}}, 3, False),
-        ({"reasons": [REGION + OLD_STORE * 2]}, 3, True),
-        ({"reasons": [REGION + OLD_STORE], "codes": []}, 3, True),
-        ({"reasons": [REGION + OLD_STORE + "; store 5: its disk hangs"]}, 3, False),
+        ({"ok": True}, 1, True),
+        ({"reasons": ["region 2 would have no quorum"]}, 3, False),
+        ({"reasons": ["region 2 would have no quorum"]}, 1, False),
+        ({"error": {"code": "TK2001"}}, 3, False),
         ({}, 3, False),
-        ("too old", 3, False),
     ],
 )
-def test_updater_excuses_only_old_versions(
+def test_updater_replaces_a_pod_only_if_it_may_stop(
     verdict: object, ready: int, is_replaced: bool, tmp_path: Path
 ) -> None:
     pods = [
@@ -108,4 +99,5 @@ def test_updater_excuses_only_old_versions(
 
     log = run("updater.sh", UPDATER_STUBS, tmp_path, **env).stdout
     assert ("request" in log) == is_replaced
-    assert ("pods/t-2/eviction" if is_replaced else env["VERDICT"]) in log
+    assert ("pods/t-2" if is_replaced else env["VERDICT"]) in log
+    assert ("pods/t-2/eviction" in log) == (is_replaced and ready == 3)

@@ -36,7 +36,7 @@ updater:
   # Replaces pods only while every quorum can spare them. Without the updater, Kubernetes replaces
   # them, and may do so while another pod is down.
   enabled: true
-  # Defaults to the image of the nodes. It must have tinykv 0.2.0 or later.
+  # Defaults to the image of the nodes.
   image: ""
   resources:
     requests: {cpu: 20m, memory: 64Mi}

@@ -6,7 +6,7 @@ set -euo pipefail
 list_addresses() {
   case $1 in
     scheduler) tinykv scheduler -o plain | cut -f 3 ;;
-    store) tinykv stores -o plain | awk -F '\t' '$3 != "gone" { print $2 }' ;;
+    store) tinykv stores -o plain | awk -F '\t' '$3 != "tombstone" { print $2 }' ;;
   esac
 }
 

@@ -52,17 +52,6 @@ plan() {
       else "check-evict \($next.id)" end'
 }
 
-# Succeeds if ok-to-stop has objected only to the versions of nodes. TK4109 means that the scheduler
-# lacks the check. Release 0.2.0 has no reason codes, but its wording can no longer change.
-is_unsupported() {
-  jq --exit-status --null-input --raw-input '
-    def code_in_0_2_0:
-      if test("^region [^;]+(; store [0-9]+: its version is [^;]+)+$") then "unsupported" else "" end;
-    def codes: if .codes | length > 0 then .codes else [.reasons[]? | code_in_0_2_0] end;
-    [inputs | fromjson? | objects] | any(.error.code == "TK4109" or (codes | unique) == ["unsupported"])
-  ' >/dev/null <<<"$1"
-}
-
 # Takes one step for a role, and prints it. Succeeds only if nothing is left to do.
 step() {
   local next action pod uid verdict
@@ -73,10 +62,8 @@ step() {
     "wait") echo "$1: ${next#wait }" && return 1 ;;
   esac
 
-  # Nodes before 0.2.0 cannot take part in the check, so the readiness of all pods has to do.
   if [[ $action == check-* ]] &&
-    ! verdict=$(tinykv ok-to-stop --timeout 1m --host "$pod" -o json 2>&1) &&
-    ! { [[ $action == check-evict ]] && is_unsupported "$verdict"; }; then
+    ! verdict=$(tinykv ok-to-stop --timeout 1m --host "$pod" -o json 2>&1); then
     echo "$verdict"
     return 1
   fi
