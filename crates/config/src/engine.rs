@@ -4,7 +4,7 @@
 //! in `memory.limit` is lowered rather than rejected, because it may come from a TiKV file that was
 //! written for a larger budget.
 
-use crate::{ByteSize, Config, EngineKind};
+use crate::{ByteSize, Config};
 
 /// The process baseline covers this many compaction threads. Each further thread takes its memory
 /// from the memtables' share.
@@ -92,10 +92,8 @@ impl Config {
         };
 
         // A write buffer holds two memtables: the active one, and one that is being flushed.
-        // RocksDB's own memtables need as much again.
-        let memtables = if self.storage.engine == EngineKind::RocksDb { 4 } else { 2 };
         let thread_bytes = threads.saturating_sub(BASELINE_THREADS) * THREAD_MEMORY.0;
-        let bytes_max = (self.memory.memtables().0 - thread_bytes) / memtables;
+        let bytes_max = (self.memory.memtables().0 - thread_bytes) / 2;
         // Round to KiB, because a warning may print the size.
         wanted.min(ByteSize(bytes_max / 1024 * 1024))
     }

@@ -29,14 +29,7 @@ pub(crate) struct Entry {
 pub(crate) fn entries(file: &File) -> Result<Vec<Entry>, Vec<Problem>> {
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     if !errors.is_empty() {
-        let mut problems = Vec::new();
-        for problem in errors.iter().map(|error| syntax_problem(file, error)) {
-            // One lookalike character can cause several syntax errors.
-            if !problems.contains(&problem) {
-                problems.push(problem);
-            }
-        }
-        return Err(problems);
+        return Err(errors.iter().map(|error| syntax_problem(file, error)).collect());
     }
     let mut entries = Vec::new();
     collect(file, "", table.get_ref(), &mut entries);
@@ -46,58 +39,12 @@ pub(crate) fn entries(file: &File) -> Result<Vec<Entry>, Vec<Problem>> {
 
 fn syntax_problem(file: &File, error: &toml::de::Error) -> Problem {
     let offset = error.span().map_or(0, |span| span.start);
-    lookalike_problem(file, offset).unwrap_or_else(|| Problem {
+    Problem {
         code: Code::InvalidSetting,
         origin: Some(Origin::File(Location::of(&file.name, &file.text, offset))),
         message: error.message().replace('\n', ", "),
         remedy: Some("run `tinykv config sample` to see a valid configuration file".to_owned()),
-    })
-}
-
-/// Names a character that only looks like TOML syntax in the line at `offset`. Such characters come
-/// with text that is copied from a web page or a word processor.
-fn lookalike_problem(file: &File, offset: usize) -> Option<Problem> {
-    let start = file.text.get(..offset)?.rfind('\n').map_or(0, |newline| newline + 1);
-    let line = file.text[start..].lines().next()?;
-
-    syntax_characters(line).into_iter().find_map(|(at, character)| {
-        let (name, remedy) = match character {
-            '\u{a0}' | '\u{202f}' => ("no-break space", "replace it with an ordinary space"),
-            '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => {
-                ("invisible character", "delete it")
-            }
-            '\u{2010}'..='\u{2015}' | '\u{2212}' => ("typographic dash", "replace it with -"),
-            '\u{2018}'..='\u{201f}' => ("typographic quote", "replace it with \""),
-            _ if character.is_whitespace() && !character.is_ascii() => {
-                ("non-ASCII space", "replace it with an ordinary space")
-            }
-            _ => return None,
-        };
-        Some(Problem {
-            code: Code::InvalidSetting,
-            origin: Some(Origin::File(Location::of(&file.name, &file.text, start + at))),
-            message: format!("unexpected {name} (U+{:04X})", u32::from(character)),
-            remedy: Some(remedy.to_owned()),
-        })
-    })
-}
-
-/// Returns the characters of `line` that are outside strings and comments, with their offsets.
-fn syntax_characters(line: &str) -> Vec<(usize, char)> {
-    let mut found = Vec::new();
-    let mut quote = None;
-    let mut characters = line.char_indices();
-    while let Some((at, character)) = characters.next() {
-        match (quote, character) {
-            (None, '#') => break,
-            (None, '"' | '\'') => quote = Some(character),
-            (None, _) => found.push((at, character)),
-            (Some('"'), '\\') => _ = characters.next(),
-            (Some(opening), _) if character == opening => quote = None,
-            (Some(_), _) => {}
-        }
     }
-    found
 }
 
 fn collect(file: &File, prefix: &str, table: &DeTable<'_>, entries: &mut Vec<Entry>) {
@@ -165,20 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn lookalike_characters_are_named() {
-        for (text, expected) in [
-            ("[log]\nlevel =\u{a0}\"info\"", "f:2:8 unexpected no-break space (U+00A0)"),
-            ("a = 'b'\u{3000}\n", "f:1:8 unexpected non-ASCII space (U+3000)"),
-            ("a\u{200b} = 1", "f:1:2 unexpected invisible character (U+200B)"),
-            ("a = “b”", "f:1:5 unexpected typographic quote (U+201C)"),
-        ] {
-            assert_eq!(errors(text), [expected]);
+    fn characters_that_only_look_like_syntax_are_errors_on_their_line() {
+        for line in ["a =\u{a0}\"b\"", "a = 'b'\u{3000}", "a\u{200b} = 1", "a = “b”"] {
+            let errors = errors(&format!("[log]\n{line}\n"));
+            assert!(errors.first().is_some_and(|it| it.starts_with("f:2:")), "{line}: {errors:?}");
         }
-    }
-
-    #[test]
-    fn strings_and_comments_may_hold_any_character() {
-        let errors = errors("a = \"\\\"\u{a0}\" b # “c”");
-        assert!(!errors.is_empty() && !errors.concat().contains("U+"), "{errors:?}");
     }
 }

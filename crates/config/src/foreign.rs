@@ -24,11 +24,6 @@ pub(crate) const LABELS: &str = "server.labels";
 /// template includes this setting even though the template does not enable TLS.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 
-// PD's placement settings that tinykv does not support.
-pub(crate) const REJECT_LEADER: &str = "label-property.reject-leader";
-pub(crate) const STRICT_LABELS: &str = "replication.strictly-match-label";
-pub(crate) const REPLICATION_MODE: &str = "replication-mode.replication-mode";
-
 /// The result of translating a setting.
 pub(crate) enum Translation {
     /// A tinykv setting, with the value converted to tinykv's format.
@@ -122,12 +117,10 @@ pub(crate) fn means_default(name: &str, input: &Input) -> bool {
 
 /// Translates a setting name and value, which may be in TiKV's or PD's format.
 pub(crate) fn translate(name: &str, input: &Input) -> Translation {
-    if name == "storage.engine"
-        && matches!(input, Input::Text(text) if text == "raft-kv" || text == "partitioned-raft-kv")
+    if let ("storage.engine", Input::Text(engine)) = (name, input)
+        && let Some(translation) = unsupported_engine(engine)
     {
-        return Translation::NoEffect {
-            why: Some("the supported engines are lsm, rocksdb and memory"),
-        };
+        return translation;
     }
     if means_default(name, input) {
         return Translation::NotSet;
@@ -182,6 +175,25 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
     }
 }
 
+/// Translates a value of `storage.engine` that names an engine which tinykv does not have.
+fn unsupported_engine(engine: &str) -> Option<Translation> {
+    match engine.trim().to_ascii_lowercase().as_str() {
+        "raft-kv" | "partitioned-raft-kv" => {
+            Some(Translation::NoEffect { why: Some("the supported engines are lsm and memory") })
+        }
+        // Ignoring this value would convert a directory whose owner explicitly chose RocksDB. It
+        // would also break a rollback, because the setting would contradict the converted directory.
+        "rocksdb" => Some(Translation::Rejected {
+            message: "storage.engine is rocksdb, but the supported engines are lsm and memory"
+                .to_owned(),
+            remedy: "remove the setting; to convert existing RocksDB data to lsm, then start a \
+                     binary that was built with `--features rocksdb`"
+                .to_owned(),
+        }),
+        _ => None,
+    }
+}
+
 /// Rejects the settings that tinykv neither supports nor can safely ignore.
 fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
     let (message, remedy) = match name {
@@ -197,15 +209,15 @@ fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
             let message = "initial-cluster lists peer URLs, which tinykv schedulers do not have";
             (message.to_owned(), "list the members' client-urls in scheduler.initial-cluster")
         }
-        REJECT_LEADER if !means_unset(input) => (
+        "label-property.reject-leader" if !means_unset(input) => (
             format!("{name} is not supported and would not keep leaders off any store"),
             "remove it, and use `tinykv placement` or `tinykv stores evict-leaders`",
         ),
-        STRICT_LABELS if is_set(input) => (
+        "replication.strictly-match-label" if is_set(input) => (
             format!("{name} is not supported and would not reject any store"),
             "remove it; `tinykv status` names the stores that lack a location label",
         ),
-        REPLICATION_MODE if is_set(input) && !is_majority(input) => (
+        "replication-mode.replication-mode" if is_set(input) && !is_majority(input) => (
             format!("{name} supports only \"majority\""),
             "remove it, and use three zones or a standby cluster (`tinykv restore --follow`)",
         ),

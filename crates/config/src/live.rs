@@ -3,9 +3,8 @@
 //! A changed value is an *override*. The scheduler persists the overrides, and every node lays them
 //! over its own configuration. `change.rs` validates requested changes.
 //!
-//! Overrides use the scheduler record that older versions use for scheduling settings. That record
-//! cannot be deleted, so an empty value marks a setting that was reset. Older versions skip unknown
-//! names and invalid values, which makes a rollback safe.
+//! The scheduler's record of a setting cannot be deleted, so an empty value marks a setting that was
+//! reset. A node skips unknown names and invalid values, which makes a rollback safe.
 
 mod change;
 #[cfg(test)]

@@ -10,8 +10,8 @@ use std::{collections::BTreeMap, fmt, path::PathBuf};
 use types::{ApiMode, Code};
 
 use super::{
-    Address, ByteSize, Config, CoprocessorSettings, EngineKind, Input, LoadError, Location,
-    LogLevel, Machine, Problem, SETTINGS, Setting, file, foreign, validate,
+    Address, ByteSize, Config, CoprocessorSettings, Input, LoadError, Location, LogLevel, Machine,
+    Problem, SETTINGS, Setting, file, foreign, validate,
 };
 use crate::Roles;
 
@@ -89,30 +89,16 @@ impl File {
     /// encoding.
     pub fn decode(name: impl Into<PathBuf>, bytes: &[u8]) -> Result<File, Problem> {
         let name = name.into();
-        let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-            let units = bytes.chunks(2).map(|pair| <[u8; 2]>::try_from(pair).map_or(0xfffd, unit));
-            String::from_utf16(&units.collect::<Vec<u16>>()).ok()
-        };
-        let text = match bytes {
-            [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
-            [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-            [0xef, 0xbb, 0xbf, rest @ ..] => std::str::from_utf8(rest).ok().map(str::to_owned),
-            _ => std::str::from_utf8(bytes).ok().map(str::to_owned),
-        };
-
-        // TOML never contains NUL bytes, so they indicate UTF-16 without a byte order mark.
-        if let Some(text) = text.filter(|text| !text.contains('\0')) {
-            return Ok(File { name, text });
+        let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+        if !is_malformed {
+            return Ok(File { name, text: text.into_owned() });
         }
 
-        // Report the position of the first invalid or NUL byte.
-        let valid = std::str::from_utf8(bytes).map_or_else(|error| error.valid_up_to(), str::len);
-        let valid = bytes[..valid].iter().position(|byte| *byte == 0).unwrap_or(valid);
-        let before = String::from_utf8_lossy(&bytes[..valid]);
+        let offset = text.find(char::REPLACEMENT_CHARACTER).unwrap_or(0);
         Err(Problem {
             code: Code::InvalidSetting,
-            origin: Some(Origin::File(Location::of(&name, &before, before.len()))),
-            message: "unsupported text encoding".to_owned(),
+            origin: Some(Origin::File(Location::of(&name, &text, offset))),
+            message: "the file is not valid UTF-8 or UTF-16 text".to_owned(),
             remedy: Some("save the file as UTF-8".to_owned()),
         })
     }
@@ -315,7 +301,6 @@ pub(super) struct Layers {
     /// Problems with the [`foreign::ALLOWED_NAMES`] setting. They become errors only if TLS is
     /// enabled.
     allowed_names: Vec<Problem>,
-    unsupported_placement: Vec<Problem>,
     encryption: foreign::EncryptionSettings,
 }
 
@@ -354,7 +339,6 @@ impl Layers {
             ignored: foreign::IgnoredSettings::default(),
             time_to_live: None,
             allowed_names: Vec::new(),
-            unsupported_placement: Vec::new(),
             encryption: foreign::EncryptionSettings::default(),
         }
     }
@@ -390,9 +374,6 @@ impl Layers {
                 };
                 return match name {
                     foreign::ALLOWED_NAMES => self.allowed_names.push(problem),
-                    foreign::REJECT_LEADER | foreign::STRICT_LABELS | foreign::REPLICATION_MODE => {
-                        self.unsupported_placement.push(problem);
-                    }
                     _ => self.errors.push(problem),
                 };
             }
@@ -436,15 +417,6 @@ impl Layers {
                     self.ignored.add(foreign::ALLOWED_NAMES, origin);
                 }
                 _ => self.errors.push(problem),
-            }
-        }
-
-        // Earlier releases ignored these settings, and an upgraded node must keep starting.
-        for problem in std::mem::take(&mut self.unsupported_placement) {
-            if roles.scheduler && crate::PersistedNodes::of(&self.config).schedulers == 0 {
-                self.errors.push(problem);
-            } else {
-                self.warnings.push(Problem { code: Code::IgnoredSetting, ..problem });
             }
         }
 
@@ -615,13 +587,4 @@ fn mark_derived(
 fn default_memory_limit(memory: ByteSize) -> ByteSize {
     let quarter = memory.share(1, 4).bytes() >> 20;
     ByteSize::mib(quarter).clamp(ByteSize::mib(128), ByteSize::gib(8))
-}
-
-/// Returns true if this binary was built with the engine.
-pub(crate) fn is_compiled_in(engine: EngineKind) -> bool {
-    match engine {
-        EngineKind::Memory => true,
-        EngineKind::Lsm => cfg!(feature = "fjall"),
-        EngineKind::RocksDb => cfg!(feature = "rocksdb"),
-    }
 }

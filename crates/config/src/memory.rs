@@ -160,12 +160,6 @@ impl MemorySettings {
         ETCD_STREAMS_MAX.min(self.limit.0 / ETCD_STREAM.0) as usize
     }
 
-    /// The former name of [`Self::responses`].
-    #[deprecated(note = "renamed to `responses`")]
-    pub fn answers(&self) -> ByteSize {
-        self.responses()
-    }
-
     /// Returns the size of the cache of recent Raft log entries.
     pub fn raft_log(&self) -> ByteSize {
         self.sixteenths(1).min(RAFT_LOG_MAX)
@@ -207,12 +201,6 @@ impl MemorySettings {
     /// Returns the default number of compaction threads on a machine with few CPUs.
     pub fn compactions(&self) -> usize {
         if self.limit < SINGLE_COMPACTION_BELOW { 1 } else { 2 }
-    }
-
-    /// The former name of [`Self::compactions`].
-    #[deprecated(note = "renamed to `compactions`")]
-    pub fn merges(&self) -> usize {
-        self.compactions()
     }
 
     fn sixteenths(&self, parts: u64) -> ByteSize {

@@ -1,21 +1,17 @@
-//! Restores settings from the data directory: the API mode, the engine, the zones, and the number of
-//! stores and scheduler members. Users do not have to repeat these settings on restart.
+//! Restores settings from the data directory: the API mode, the zones, and the number of stores and
+//! scheduler members. Users do not have to repeat these settings on restart.
 //!
 //! Explicit settings are never overridden. If an explicit setting contradicts the data directory,
 //! startup fails with an explanation.
 
 use std::path::Path;
 
-use engine::{
-    Kind,
-    data_dir::{self, Identity, Owner},
-};
+use engine::data_dir::{self, Identity, Owner};
 use runtime::real::RealFs;
 use types::Code;
 
 use super::{
-    Config, EngineKind, LoadError, Loaded, NodeSettings, Origin, Problem, saved_zones,
-    scheduler_dir, store_dir,
+    Config, LoadError, Loaded, NodeSettings, Origin, Problem, saved_zones, scheduler_dir, store_dir,
 };
 
 /// The number of nodes in a data directory.
@@ -111,10 +107,6 @@ impl Loaded {
     }
 
     fn apply_persisted(&mut self, data: &Path, found: &[Identity]) {
-        let engine = |identity: &Identity| match identity.owner {
-            Owner::Store { engine, .. } => Some(engine),
-            Owner::Scheduler { .. } => None,
-        };
         let PersistedNodes { schedulers, stores } = PersistedNodes::count(found);
 
         let is_unset = self.origin("node.zones") == Origin::Default;
@@ -130,15 +122,6 @@ impl Loaded {
 
         if let Some(identity) = found.first() {
             set("storage.api", &|config| config.storage.api = identity.api_mode);
-        }
-        if let Some(engine) = found.iter().find_map(engine) {
-            set("storage.engine", &|config| {
-                config.storage.engine = match engine {
-                    Kind::Memory => EngineKind::Memory,
-                    Kind::Lsm => EngineKind::Lsm,
-                    Kind::RocksDb => EngineKind::RocksDb,
-                }
-            });
         }
         if stores > 1 {
             set("node.stores", &|config| config.node.stores = stores.max(config.node.zones.len()));
@@ -173,6 +156,7 @@ fn read_identities(config: &Config) -> Vec<Identity> {
 
 #[cfg(test)]
 mod tests {
+    use engine::Kind;
     use types::{ApiMode, ClusterId, StoreId};
 
     use super::{
@@ -183,7 +167,7 @@ mod tests {
     #[test]
     fn persisted_settings_apply_unless_overridden() {
         let identity = |owner| Identity { cluster_id: ClusterId(7), api_mode: ApiMode::V2, owner };
-        let store = |id| identity(Owner::Store { id: StoreId(id), engine: Kind::RocksDb });
+        let store = |id| identity(Owner::Store { id: StoreId(id), engine: Kind::Lsm });
         let scheduler = |id| identity(Owner::Scheduler { id });
         let found = [scheduler(1), scheduler(9), store(1), store(4), store(5)];
         let restored = |flags: &[(&str, &str)], found: &[Identity]| {
@@ -192,20 +176,17 @@ mod tests {
             loaded.apply_persisted(Path::new("d"), found);
             let Config { storage, node, .. } = &loaded.config;
             let origin = loaded.origin("storage.api").to_string();
-            (storage.api, storage.engine, [node.schedulers, node.stores], origin)
+            (storage.api, [node.schedulers, node.stores], origin)
         };
 
         let known = "detected: from the data directory d".to_owned();
-        assert_eq!(
-            restored(&[], &found),
-            (ApiMode::V2, EngineKind::RocksDb, [2, 3], known.clone())
-        );
+        assert_eq!(restored(&[], &found), (ApiMode::V2, [2, 3], known.clone()));
 
         let flags = [("storage.api", "v1"), ("node.stores", "1")];
-        let overridden = (ApiMode::V1, EngineKind::RocksDb, [2, 1], "flag --x".to_owned());
+        let overridden = (ApiMode::V1, [2, 1], "flag --x".to_owned());
         assert_eq!(restored(&flags, &found), overridden);
 
-        let new = (ApiMode::V1, EngineKind::Lsm, [1, 1], "default".to_owned());
+        let new = (ApiMode::V1, [1, 1], "default".to_owned());
         assert_eq!(restored(&[], &[]), new);
     }
 }

@@ -30,12 +30,8 @@ pub fn sample() -> String {
             else {
                 continue;
             };
-            let _ = writeln!(
-                text,
-                "{}# {key} = {}",
-                comment(setting.doc),
-                crate::preferred_spelling(setting.name, (setting.to_toml)(&defaults))
-            );
+            let default = (setting.to_toml)(&defaults);
+            let _ = writeln!(text, "{}# {key} = {default}", comment(setting.doc));
         }
     }
     text

@@ -250,7 +250,7 @@ redact-info-log = \"marker\"
     insta::assert_snapshot!(report(&loaded.warnings), @r"
     TK1024: tinykv.toml:2:1 slow-log-file has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:10:1 server.grpc-compression-type has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
-    TK1024: tinykv.toml:14:1 storage.engine has no effect in tinykv: the supported engines are lsm, rocksdb and memory / remove the setting or ignore this warning; `tinykv config sample` lists the supported settings
+    TK1024: tinykv.toml:14:1 storage.engine has no effect in tinykv: the supported engines are lsm and memory / remove the setting or ignore this warning; `tinykv config sample` lists the supported settings
     TK1024: tinykv.toml:17:1 2 settings in [storage] have no effect in tinykv, starting with storage.scheduler-worker-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:24:1 2 settings in [raftstore] have no effect in tinykv, starting with raftstore.store-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:27:1 2 settings in [rocksdb] have no effect in tinykv, starting with rocksdb.defaultcf.block-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
@@ -354,12 +354,14 @@ fn decodes_by_bom_and_rejects_other_encodings() {
     }
 
     let latin_1: Vec<u8> = text.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
-    let unmarked = units([0xff, 0xfe], u16::to_le_bytes)[2..].to_vec();
-    for (bytes, location) in [(latin_1, "f:2:19"), (unmarked, "f:1:2")] {
-        let problem = File::decode("f", &bytes).unwrap_err();
-        assert_eq!(problem.to_string(), format!("{location} unsupported text encoding"));
-        assert_eq!(problem.remedy(), "save the file as UTF-8");
-    }
+    let problem = File::decode("f", &latin_1).unwrap_err();
+    assert_eq!(problem.to_string(), "f:2:19 the file is not valid UTF-8 or UTF-16 text");
+    assert_eq!(problem.remedy(), "save the file as UTF-8");
+
+    // Without its mark, UTF-16 of ASCII text is valid UTF-8, but its NUL bytes are not valid TOML.
+    let unmarked: Vec<u8> = "[log]\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let file = File::decode("f", &unmarked).unwrap();
+    assert!(errors_of(&file.text).contains("tinykv.toml:1:"));
 }
 
 #[test]
@@ -440,6 +442,21 @@ fn unsupported_placement_settings_accept_only_their_defaults() {
 }
 
 #[test]
+fn rocksdb_is_rejected_with_the_step_that_converts_its_data() {
+    insta::assert_snapshot!(errors_of("storage.engine = 'RocksDB'"), @"TK1023: tinykv.toml:1:9 storage.engine is rocksdb, but the supported engines are lsm and memory / remove the setting; to convert existing RocksDB data to lsm, then start a binary that was built with `--features rocksdb`");
+
+    let loaded = load(with_file("rocksdb.rate-bytes-per-sec = '1GB'")).unwrap();
+    assert!(report(&loaded.warnings).contains("rocksdb.rate-bytes-per-sec has no effect"));
+}
+
+#[test]
+fn fjall_is_another_name_for_lsm() {
+    let loaded = load(with_file("storage.engine = 'fjall'")).unwrap();
+    assert_eq!(loaded.config.storage.engine.name(), "lsm");
+    assert_eq!(loaded.warnings, []);
+}
+
+#[test]
 fn leftover_kms_settings_only_warn_while_encryption_is_off() {
     let loaded = load(with_file("[security.encryption.master-key]\ntype = \"kms\"\n")).unwrap();
     assert!(report(&loaded.warnings).contains("no KMS client"));
@@ -457,8 +474,6 @@ fn accepts_the_file_based_master_keys_of_tikv() {
 
     assert!(errors_of(&text.replacen("\"file\"", "\"kms\"", 1)).contains("no KMS client"));
     assert!(errors_of(&text.replace("/new", "")).contains("requires security.encryption.key-file"));
-    let rocksdb = format!("{text}[storage]\nengine = \"rocksdb\"\n");
-    assert!(errors_of(&rocksdb).contains("does not support encryption at rest"));
 }
 
 #[test]

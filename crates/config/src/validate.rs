@@ -6,8 +6,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use types::{Code, limits::REPLICAS_MAX, parse::AddressError};
 
 use super::{
-    Address, ByteSize, Config, EngineKind, Machine, Origin, Problem, SyncMode,
-    load::{find, is_compiled_in},
+    Address, ByteSize, Config, EngineKind, Machine, Origin, Problem, SyncMode, load::find,
 };
 use crate::Roles;
 
@@ -87,16 +86,6 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
     allowed_hosts(config, &mut findings);
     if config.node.name.is_empty() {
         findings.push(Finding::invalid("node.name", "is empty"));
-    }
-    if !is_compiled_in(config.storage.engine) {
-        let engine = config.storage.engine;
-        findings.push(
-            Finding::invalid(
-                "storage.engine",
-                format_args!("is {engine}, but this binary was built without that engine"),
-            )
-            .with_remedy(format!("build with `--features {engine}`, or choose another engine")),
-        );
     }
     if config.memory.limit < MEMORY_LIMIT_MIN {
         let message = format!("must be at least {MEMORY_LIMIT_MIN}, got {}", config.memory.limit);
@@ -277,13 +266,6 @@ fn security(config: &Config, findings: &mut Vec<Finding>) {
 /// Checks that the settings for encryption at rest take effect.
 fn encryption(config: &Config, findings: &mut Vec<Finding>) {
     let security = &config.security;
-    if security.encrypts_data() && config.storage.engine == EngineKind::RocksDb {
-        let reason = "is set, but the engine rocksdb does not support encryption at rest";
-        findings.push(
-            Finding::invalid("security.encryption.key-file", reason)
-                .with_remedy("use the default engine, or use disk encryption instead"),
-        );
-    }
     if !security.encrypts_data() && !security.encryption_previous_key_file.as_os_str().is_empty() {
         let reason = "requires security.encryption.key-file";
         findings.push(

@@ -505,27 +505,12 @@ choice! {
 
 choice! {
     /// The storage engine of a store.
-    EngineKind takes "one of lsm, rocksdb, memory" {
-        /// tinykv's own LSM tree. This is the default. Output for programs keeps its released name.
-        Lsm = "fjall" | "lsm",
-        /// RocksDB, for heavy workloads. Requires the `rocksdb` Cargo feature.
-        RocksDb = "rocksdb",
+    EngineKind takes "one of lsm, memory" {
+        /// tinykv's own LSM tree. This is the default.
+        Lsm = "lsm" | "fjall",
         /// A non-persistent engine. The scheduler's state is then also held only in memory.
         Memory = "memory",
     }
-}
-
-impl EngineKind {
-    /// The former name of [`EngineKind::Lsm`].
-    #[deprecated(note = "use `EngineKind::Lsm`")]
-    #[allow(non_upper_case_globals, reason = "released name")]
-    pub const Fjall: EngineKind = EngineKind::Lsm;
-}
-
-/// Returns the spelling of a setting's formatted value that people should see. JSON and plain
-/// output do not use it, because scripts match on the released spelling.
-pub fn preferred_spelling(setting: &str, value: String) -> String {
-    if setting == "storage.engine" { value.replace("fjall", "lsm") } else { value }
 }
 
 choice! {

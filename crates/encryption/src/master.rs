@@ -3,7 +3,6 @@
 
 use std::{fmt, fs::File, io::Read as _, path::Path, sync::Arc};
 
-use types::{hex, parse};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -78,22 +77,22 @@ impl MasterKeys {
         if contents.len() > KEY_FILE_BYTES_MAX {
             return Err(invalid("it is too large"));
         }
-        if contents.starts_with(b"\xff\xfe") || contents.starts_with(b"\xfe\xff") {
-            return Err(invalid("it is UTF-16; save it as UTF-8"));
+        let (text, _, is_malformed) = encoding_rs::UTF_8.decode(contents);
+        let text = Zeroizing::new(text.into_owned());
+        if is_malformed {
+            return Err(invalid("it is not valid UTF-8 or UTF-16 text"));
         }
-        let text = str::from_utf8(contents).map_err(|_| invalid("it is not text"))?;
 
         let mut keys = MasterKeys::default();
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-        for (number, line) in (1..).zip(lines) {
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let bytes = Zeroizing::new(parse::bytes::from_hex(line).unwrap_or_default());
-            let Ok(secret) = bytes[..].try_into() else {
-                return Err(invalid(&format!("line {number} must have 64 hexadecimal digits")));
-            };
-            keys.secrets.push(Secret::new(secret));
+            // The library's error is dropped, because it quotes a character of the key.
+            let mut secret = Secret::default();
+            hex::decode_to_slice(line, &mut secret[..])
+                .map_err(|_| invalid(&format!("line {number} must have 64 hexadecimal digits")))?;
+            keys.secrets.push(secret);
         }
 
         if keys.is_empty() {
@@ -104,7 +103,7 @@ impl MasterKeys {
 
     /// Formats the keys as a key file.
     pub fn to_file(&self) -> Zeroizing<String> {
-        Zeroizing::new(self.secrets.iter().map(|secret| hex::lower(&secret[..]) + "\n").collect())
+        Zeroizing::new(self.secrets.iter().map(|secret| hex::encode(&secret[..]) + "\n").collect())
     }
 
     /// Returns whether there is no key.
@@ -114,7 +113,7 @@ impl MasterKeys {
 
     /// Returns the fingerprints of the keys, newest first.
     pub fn fingerprints(&self) -> Vec<String> {
-        self.secrets.iter().map(|secret| hex::lower(&fingerprint(secret))).collect()
+        self.secrets.iter().map(|secret| hex::encode(fingerprint(secret))).collect()
     }
 
     /// Returns the fingerprint of the newest key, if there is a key.
@@ -134,7 +133,7 @@ impl MasterKeys {
             Some(secret) => Ok(self.only(Some(secret))),
             None if self.is_empty() => Err(Error::NoKey),
             None => Err(Error::WrongKey {
-                needed: hex::lower(&needed),
+                needed: hex::encode(needed),
                 given: self.fingerprints().join(", "),
             }),
         }

@@ -10,7 +10,6 @@ use std::{
 };
 
 use runtime::{Fs, Rng, sim::SimFs};
-use types::parse::bytes::from_hex;
 
 use super::*;
 
@@ -46,9 +45,9 @@ fn encodings_match_golden_bytes() {
 
     let set = KeySet::new(&masters);
     let file = set.encode().unwrap();
-    assert_eq!(file, from_hex(GOLDEN_KEYS).unwrap());
+    assert_eq!(file, hex::decode(GOLDEN_KEYS).unwrap());
     let envelope = set.keyring().encrypt(context(), b"hello");
-    assert_eq!(envelope, from_hex(GOLDEN_ENVELOPE).unwrap());
+    assert_eq!(envelope, hex::decode(GOLDEN_ENVELOPE).unwrap());
 
     let masters = MasterKeys::parse(KEY.as_bytes()).unwrap();
     let keyring = KeySet::decode(&[file], &masters).unwrap().unwrap().keyring();
@@ -129,16 +128,22 @@ fn damaged_record_is_not_a_key_error() {
 fn key_files_are_read_as_people_save_them() {
     let expected = MasterKeys::parse(KEY.as_bytes()).unwrap().fingerprints();
     let upper = KEY.to_uppercase();
-    for text in [format!("\u{feff}{KEY}\r\n"), format!("# new\n\n  {upper} \n")] {
-        assert_eq!(MasterKeys::parse(text.as_bytes()).unwrap().fingerprints(), expected);
+    let windows = format!("\u{feff}{KEY}\r\n");
+    for contents in [
+        format!("# new\n\n  {upper} \n").into_bytes(),
+        windows.as_bytes().to_vec(),
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ] {
+        assert_eq!(MasterKeys::parse(&contents).unwrap().fingerprints(), expected);
     }
 
     let short = format!("{KEY}\n{}\n", &KEY[2..]);
     let cases: [(&[u8], &str); 5] = [
         (b"# nothing\n", "no key"),
         (short.as_bytes(), "line 2 must have 64"),
-        (b"\xff\xfe0\0", "UTF-16"),
-        (b"\x80\x81", "not text"),
+        (b"\xff\xfe0", "not valid UTF-8 or UTF-16"),
+        (b"\x80\x81", "not valid UTF-8 or UTF-16"),
         (&[b'0'; KEY_FILE_BYTES_MAX + 1], "too large"),
     ];
     for (contents, reason) in cases {

@@ -40,7 +40,7 @@ fn invalid_changes_are_rejected_with_a_reason() {
         ("raftstore.apply-pool-size=2", "does not have this TiKV or PD setting"),
         ("memory.limit=1GiB", "needs a restart"),
         ("memory.limit", "needs a restart"),
-        ("storage.engine=rocksdb", "is fixed"),
+        ("storage.engine=memory", "is fixed"),
         ("storage.api-version=2", "is fixed"),
         ("log.level=loud", "must be one of"),
         ("max-store-down-time=5", "needs a unit"),
