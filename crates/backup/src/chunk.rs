@@ -12,9 +12,8 @@ use sha2::{Digest as _, Sha256};
 use types::{
     Bytes, Code,
     codec::{self, DecodeError, Reader, Writer},
-    hex,
     key::display,
-    limits, parse,
+    limits,
 };
 
 use crate::KeySet;
@@ -55,7 +54,7 @@ impl ChunkId {
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::lower(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -69,7 +68,7 @@ impl FromStr for ChunkId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<ChunkId, ()> {
-        let bytes = parse::bytes::from_hex(text).ok_or(())?;
+        let bytes = hex::decode(text).map_err(drop)?;
         let id = ChunkId(bytes.try_into().map_err(|_| ())?);
         // Reject upper-case hex, so that each chunk has exactly one file name.
         if id.to_string() == text { Ok(id) } else { Err(()) }

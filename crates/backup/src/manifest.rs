@@ -20,7 +20,7 @@ use types::{
 
 use crate::chunk::{Chunk, ChunkId};
 
-/// The format of a manifest with policies. Other manifests keep a format that older releases read.
+/// The format of a manifest with policies. Other manifests have the format of their [`KeyForm`].
 const POLICIES_FORMAT: u8 = 3;
 
 /// The key encoding of a backup. The discriminant is the format of a manifest without policies.

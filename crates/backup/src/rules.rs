@@ -5,8 +5,7 @@
 use client::KeyLayout;
 use serde_json::Value;
 use types::{
-    ApiMode, Bytes, KeyMode, KeyRange, hex,
-    parse::bytes::from_hex,
+    ApiMode, Bytes, KeyMode, KeyRange,
     replicas::{GROUP_PREFIX, group_index, upgrade_group_index},
 };
 
@@ -80,8 +79,8 @@ impl Bundle {
 
             let mut rule = rule.clone();
             rule["group_id"] = id.into();
-            rule["start_key"] = hex::lower(&new.start).into();
-            rule["end_key"] = hex::lower(&new.end).into();
+            rule["start_key"] = hex::encode(&new.start).into();
+            rule["end_key"] = hex::encode(&new.end).into();
             rules.push(rule);
         }
 
@@ -97,7 +96,7 @@ pub(crate) fn source_bounds(route: &Route, api: ApiMode) -> KeyRange {
 }
 
 fn range(rule: &Value) -> Option<KeyRange> {
-    let bound = |name: &str| from_hex(rule[name].as_str()?);
+    let bound = |name: &str| hex::decode(rule[name].as_str()?).ok();
     Some(KeyRange::new(bound("start_key")?, bound("end_key")?))
 }
 
@@ -129,7 +128,7 @@ mod tests {
         let source = KeyRange::new("x\0\0\x01", "x\0\0\x02");
         let bounds = encode(&source, ApiMode::V2, KeyMode::Txn);
         let rule =
-            json!({ "start_key": hex::lower(&bounds.start), "end_key": hex::lower(&bounds.end) });
+            json!({ "start_key": hex::encode(&bounds.start), "end_key": hex::encode(&bounds.end) });
         let old = json!({ "group_id": "tinykv:1", "group_index": 2, "rules": [rule] });
         let bundle = Bundle::parse(old.to_string().as_bytes()).unwrap();
         assert_eq!(bundle.0["group_index"], 30);

@@ -30,10 +30,6 @@ pub enum BackoffReason {
     Conflict,
 }
 
-/// The former name of [`BackoffReason`].
-#[deprecated(note = "renamed to `BackoffReason`")]
-pub use BackoffReason as Obstacle;
-
 /// The base delay and the cap for each `BackoffReason`, in milliseconds.
 const SCHEDULES: [(u64, u64); 7] = [
     (2, 500),    // Route

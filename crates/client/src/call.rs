@@ -22,7 +22,7 @@ use std::{collections::VecDeque, fmt, time::Duration};
 use types::{Bytes, Code, KeyRange, RegionError, key::display, limits};
 
 use crate::{
-    Error, KeyLayout, RegionCache, Subcode,
+    Error, KeyLayout, RegionCache,
     backoff::{Backoff, BackoffReason, splitmix64},
     raw::{self, Merge, RoutingKey},
     region_cache::Located,
@@ -72,10 +72,6 @@ impl Default for CallOptions {
 /// Identifies a sub-request within a call. Inputs and outputs carry this ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SubRequestId(usize);
-
-/// The former name of [`SubRequestId`].
-#[deprecated(note = "renamed to `SubRequestId`")]
-pub use SubRequestId as PieceId;
 
 /// An event that the driver passes to [`Call::step`].
 #[derive(Clone, Debug)]
@@ -434,8 +430,8 @@ impl Call {
                 let error = Error::not_now(reason);
                 return self.back_off(id, BackoffReason::NoLeader, Duration::ZERO, error, ctx);
             }
-            StoreError::Refused { code: Code::InvalidRequest, message }
-                if may_be_too_large(&message) && self.shrink_read(id, sent) =>
+            StoreError::Refused { code, .. }
+                if may_be_too_large(code) && self.shrink_read(id, sent) =>
             {
                 return self.dispatch(id, ctx);
             }
@@ -655,13 +651,10 @@ fn is_new_work(request: &Request) -> bool {
     )
 }
 
-/// Returns whether a smaller read may avoid the `InvalidRequest` error with this message. TiKV and
-/// older stores send no subcodes, so an error without one also counts.
-pub(crate) fn may_be_too_large(message: &str) -> bool {
-    matches!(
-        Subcode::split(message).0,
-        None | Some(Subcode::ResponseTooLarge | Subcode::ReadTimeout)
-    )
+/// Returns whether a smaller read may avoid an error with this code. TiKV and stores of 0.5.0 have
+/// no specific codes, so `InvalidRequest` also counts.
+pub(crate) fn may_be_too_large(code: Code) -> bool {
+    matches!(code, Code::ResponseTooLarge | Code::ReadTimeout | Code::InvalidRequest)
 }
 
 /// The current time and the external state that one step can modify.

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use types::changes::{Change, Digest, Limits};
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
-use crate::{Error, Subcode};
+use crate::Error;
 
 pub use cursor::Cursor;
 #[doc(hidden)]
@@ -117,10 +117,10 @@ fn below_safe_point(since: TimeStamp, safe_point: TimeStamp) -> Error {
         "cannot read the changes after timestamp {since}: it is below the GC safe point \
          {safe_point}; start again from a snapshot"
     );
-    Error::refused(Code::InvalidRequest, Subcode::BelowSafePoint.tag(&message))
+    Error::refused(Code::BelowSafePoint, message)
 }
 
 /// Returns whether a feed has failed because GC may have removed the versions that it needs.
 pub fn is_below_safe_point(error: &Error) -> bool {
-    error.subcode() == Some(Subcode::BelowSafePoint)
+    error.code() == Code::BelowSafePoint
 }

@@ -8,14 +8,14 @@
 
 use std::time::Duration;
 
-use types::{
-    Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, catalogue::Subcode, key::display,
-};
+use types::{Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, key::display};
 
 /// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The category of an [`Error`], which tells the caller how to react.
+///
+/// The enum is exhaustive on purpose: a wildcard arm could not handle a new kind safely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// The cluster is unreachable or temporarily unable to serve the request. A later retry may
@@ -42,19 +42,6 @@ pub struct EndpointFailure {
     pub reason: String,
 }
 
-/// Extracts the code and the message from `message [CODE]; try: remedy`. Returns the whole text if
-/// it has no code.
-pub(crate) fn split_code(text: &str) -> (Option<Code>, String) {
-    let found = text.rfind(" [TK").and_then(|at| {
-        let (code, _) = text[at + 2..].split_once(']')?;
-        Some((Code::parse(code)?, &text[..at]))
-    });
-    match found {
-        Some((code, message)) => (Some(code), message.to_owned()),
-        None => (None, text.to_owned()),
-    }
-}
-
 /// Returns true if a scheduler member says that it is not the leader. PD's protocol has no error
 /// type for this case. It uses a fixed phrase, which all TiKV clients match on.
 pub(crate) fn is_not_leader(text: &str) -> bool {
@@ -64,11 +51,12 @@ pub(crate) fn is_not_leader(text: &str) -> bool {
 /// Returns true if a store's error message says that its replica is corrupt.
 #[cfg(feature = "driver")]
 pub(crate) fn names_corruption(text: &str) -> bool {
-    split_code(text).0 == Some(Code::Corrupt)
+    Code::split(text).0 == Some(Code::Corrupt)
 }
 
 /// An error returned by a client operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The request failed on every scheduler endpoint.
     #[error("scheduler unavailable: {}", format_failures(.failures))]
@@ -85,7 +73,7 @@ pub enum Error {
         message: String,
     },
     /// A store could not be reached or did not respond.
-    #[error("store {store} at {address} is unreachable: {}", split_code(reason).1)]
+    #[error("store {store} at {address} is unreachable: {}", Code::split(reason).1)]
     StoreUnreachable {
         /// The store ID.
         store: StoreId,
@@ -98,11 +86,11 @@ pub enum Error {
     #[error(transparent)]
     Region(#[from] RegionError),
     /// The request was rejected by a store or by client-side validation.
-    #[error("{}", Subcode::split(message).1)]
+    #[error("{message}")]
     Refused {
         /// The error code.
         code: Code,
-        /// The reason for the rejection. It may end with the tag of a [subcode](Error::subcode).
+        /// The reason for the rejection.
         message: String,
     },
     /// The operation timed out. If the operation was a single-key write, it was definitely not
@@ -156,12 +144,25 @@ pub enum Error {
     },
     /// The transaction was rolled back. Either the commit failed, or another client rolled the
     /// transaction back while resolving its locks.
-    #[error("transaction {start_ts} was rolled back: {}", Subcode::split(reason).1)]
+    #[error("transaction {start_ts} was rolled back: {reason}")]
     Aborted {
         /// The start timestamp of the transaction.
         start_ts: TimeStamp,
-        /// The reason for the rollback. It may end with the tag of a [subcode](Error::subcode).
+        /// The reason for the rollback.
         reason: String,
+    },
+    /// The transaction was rolled back instead of waiting for the lock of a newer transaction.
+    #[error(
+        "transaction {start_ts} was rolled back: key {} is locked by newer transaction {lock_ts}",
+        display(key)
+    )]
+    LockedByNewer {
+        /// The start timestamp of the transaction that was rolled back.
+        start_ts: TimeStamp,
+        /// The start timestamp of the transaction that holds the lock.
+        lock_ts: TimeStamp,
+        /// The locked key.
+        key: Bytes,
     },
     /// The key is locked by a transaction that is still in progress.
     #[error("key {} is locked by transaction {lock_ts}", display(key))]
@@ -190,7 +191,7 @@ impl Error {
     /// Converts the reason of a store that cannot serve a request now. Corruption keeps its code,
     /// because it ends only if an intact replica takes over.
     pub(crate) fn not_now(reason: String) -> Error {
-        match split_code(&reason) {
+        match Code::split(&reason) {
             (Some(Code::Corrupt), message) => Error::refused(Code::Corrupt, message),
             _ => Error::refused(Code::ServerIsBusy, reason),
         }
@@ -203,14 +204,14 @@ impl Error {
             Error::SchedulerUnreachable { failures } => {
                 // Use an endpoint's code only if all endpoints report the same code. If an endpoint
                 // is unreachable, its response is unknown, so use the generic code.
-                let mut codes = failures.iter().map(|failure| split_code(&failure.reason).0);
+                let mut codes = failures.iter().map(|failure| Code::split(&failure.reason).0);
                 let first = codes.next().flatten();
                 first
                     .filter(|first| codes.all(|code| code == Some(*first)))
                     .unwrap_or(Code::SchedulerUnreachable)
             }
             Error::StoreUnreachable { reason, .. } => {
-                split_code(reason).0.unwrap_or(Code::StoreUnreachable)
+                Code::split(reason).0.unwrap_or(Code::StoreUnreachable)
             }
             Error::Region(error) => error.code(),
             Error::Scheduler { code, .. } | Error::Refused { code, .. } => *code,
@@ -222,19 +223,9 @@ impl Error {
             Error::KeyExists { .. } => Code::KeyExists,
             Error::Deadlock { .. } => Code::Deadlock,
             Error::Aborted { .. } => Code::TxnAborted,
+            Error::LockedByNewer { .. } => Code::LockedByNewer,
             Error::Locked { .. } => Code::KeyLocked,
             Error::BadAnswer { .. } => Code::Bug,
-        }
-    }
-
-    /// Returns the specific cause of an error whose [code](Error::code) has several meanings.
-    pub fn subcode(&self) -> Option<Subcode> {
-        match self {
-            Error::Refused { message, .. } | Error::Aborted { reason: message, .. } => {
-                Subcode::split(message).0.filter(|subcode| subcode.code() == self.code())
-            }
-            Error::Timeout { cause, .. } => cause.as_ref()?.subcode(),
-            _ => None,
         }
     }
 
@@ -247,9 +238,10 @@ impl Error {
                 Kind::Refused
             }
             Error::Locked { .. } | Error::Timeout { .. } => Kind::Unavailable,
-            Error::WriteConflict { .. } | Error::Deadlock { .. } | Error::Aborted { .. } => {
-                Kind::Conflict
-            }
+            Error::WriteConflict { .. }
+            | Error::Deadlock { .. }
+            | Error::Aborted { .. }
+            | Error::LockedByNewer { .. } => Kind::Conflict,
             Error::KeyExists { .. } => Kind::Refused,
             Error::Region(error) => match error.class() {
                 ErrorClass::Undetermined => Kind::Undetermined,
@@ -347,7 +339,7 @@ fn format_failures(failures: &[EndpointFailure]) -> String {
         return "no endpoints given".to_owned();
     }
     let failures: Vec<String> =
-        failures.iter().map(|f| format!("{} {}", f.endpoint, split_code(&f.reason).1)).collect();
+        failures.iter().map(|f| format!("{} {}", f.endpoint, Code::split(&f.reason).1)).collect();
     failures.join(", ")
 }
 
@@ -478,17 +470,11 @@ mod tests {
     }
 
     #[test]
-    fn subcode_survives_the_wire_and_is_not_displayed() {
-        for subcode in [Subcode::ReadTimeout, Subcode::ResponseTooLarge, Subcode::ReadOnlyStandby] {
-            let (code, message) = split_code(&format!("{} [TK4108]; try: x", subcode.tag("no")));
-            let error = Error::refused(code.unwrap(), message);
-            assert_eq!((error.code(), error.subcode()), (Code::InvalidRequest, Some(subcode)));
-            assert_eq!(error.to_string(), "no");
+    fn specific_rejections_are_not_retryable() {
+        for code in
+            [Code::ReadTimeout, Code::ResponseTooLarge, Code::ReadOnlyStandby, Code::BelowSafePoint]
+        {
+            assert_eq!(Error::refused(code, "no").kind(), Kind::Refused, "{code}");
         }
-
-        let untagged = Error::refused(Code::InvalidRequest, "it is below the GC safe point");
-        assert_eq!(untagged.subcode(), None);
-        let other_code = Error::refused(Code::DiskFull, Subcode::ReadTimeout.tag("no"));
-        assert_eq!(other_code.subcode(), None);
     }
 }

@@ -61,21 +61,17 @@ pub use mutants::{FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
 pub use raw::chunks;
 #[doc(hidden)]
 pub use region_cache::RegionCache;
-#[allow(deprecated, reason = "released name")]
-pub use request::{Answer, LastingPair};
 #[doc(inline)]
 pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive};
 #[doc(hidden)]
 pub use request::{Request, Response};
 pub use scan::ScanOptions;
-pub use types::{KeyspaceState, catalogue::Subcode};
+pub use types::KeyspaceState;
 pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
 #[cfg(feature = "driver")]
 pub use ::tls::{Files as CertificateFiles, Security};
 #[cfg(feature = "driver")]
-#[allow(deprecated, reason = "released name")]
-pub use shell::Written;
 #[cfg(feature = "driver")]
 #[doc(inline)]
 pub use shell::{

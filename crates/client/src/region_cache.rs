@@ -145,7 +145,7 @@ impl RegionCache {
 
     /// Looks up the region that contains the keys immediately before the region key `end`. An empty
     /// `end` selects the last region.
-    pub fn locate_before(&self, end: &[u8]) -> Located {
+    pub(crate) fn locate_before(&self, end: &[u8]) -> Located {
         let bound = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         let before = self.regions.range::<[u8], _>((Bound::Unbounded, bound)).next_back();
         if let Some((_, entry)) = before
@@ -201,7 +201,11 @@ impl RegionCache {
     /// # Errors
     /// Returns the scheduler's error, or [`Error::Scheduler`] if the route is missing or stale. If
     /// the reply is a retryable error, the cache falls back to its invalidated entry.
-    pub fn on_route(&mut self, query: Option<&RouteQuery>, reply: RouteReply) -> Result<(), Error> {
+    pub(crate) fn on_route(
+        &mut self,
+        query: Option<&RouteQuery>,
+        reply: RouteReply,
+    ) -> Result<(), Error> {
         let route = match reply {
             Ok(route) => route,
             Err(mut error) => {
@@ -264,16 +268,10 @@ impl RegionCache {
         }
     }
 
-    /// The former name of [`Self::update`].
-    #[deprecated(note = "renamed to `update`")]
-    pub fn learn(&mut self, route: Route) -> bool {
-        self.update(route)
-    }
-
     /// Falls back to cached data when the scheduler cannot serve `query`. The invalidated entry is
     /// used again until the next failure. If the query is for a store with no cached address, the
     /// regions that are routed to that store switch to their next peer.
-    pub fn fall_back(&mut self, query: &RouteQuery) {
+    pub(crate) fn fall_back(&mut self, query: &RouteQuery) {
         let before = match query {
             RouteQuery::Store(store) => {
                 if let Some(cached) = self.addresses.get_mut(store) {
@@ -296,12 +294,6 @@ impl RegionCache {
             entry.is_invalidated = false;
             entry.failed_peers = 0;
         }
-    }
-
-    /// The former name of [`Self::fall_back`].
-    #[deprecated(note = "renamed to `fall_back`")]
-    pub fn make_do(&mut self, query: &RouteQuery) {
-        self.fall_back(query)
     }
 
     /// Inserts a region and evicts the cached regions that it overlaps. Returns false if the region
@@ -430,7 +422,7 @@ impl RegionCache {
 
     /// Handles a `NotLeader` error from `store`, with an optional leader hint. Returns the backoff
     /// reason.
-    pub fn on_not_leader(
+    pub(crate) fn on_not_leader(
         &mut self,
         region: RegionId,
         store: StoreId,
@@ -460,7 +452,12 @@ impl RegionCache {
 
     /// Handles an `EpochNotMatch` error from `store` by caching the `current` regions from the
     /// error. Invalidates `region` if none of the `current` regions can be cached.
-    pub fn on_epoch_not_match(&mut self, region: RegionId, store: StoreId, current: &[Region]) {
+    pub(crate) fn on_epoch_not_match(
+        &mut self,
+        region: RegionId,
+        store: StoreId,
+        current: &[Region],
+    ) {
         let mut updated = false;
         for new in current {
             // Assume that the store that reported the new epoch is the leader.
@@ -504,29 +501,17 @@ impl RegionCache {
     }
 
     /// Invalidates a store's cached address, so that the next lookup queries the scheduler.
-    pub fn invalidate_store(&mut self, store: StoreId) {
+    pub(crate) fn invalidate_store(&mut self, store: StoreId) {
         if let Some(cached) = self.addresses.get_mut(&store) {
             cached.is_invalidated = true;
         }
     }
 
-    /// The former name of [`Self::invalidate_store`].
-    #[deprecated(note = "renamed to `invalidate_store`")]
-    pub fn doubt_store(&mut self, store: StoreId) {
-        self.invalidate_store(store)
-    }
-
     /// Invalidates a cached region, so that the next lookup queries the scheduler.
-    pub fn invalidate_region(&mut self, region: RegionId) {
+    pub(crate) fn invalidate_region(&mut self, region: RegionId) {
         if let Some(entry) = self.entry_mut(region) {
             entry.is_invalidated = true;
         }
-    }
-
-    /// The former name of [`Self::invalidate_region`].
-    #[deprecated(note = "renamed to `invalidate_region`")]
-    pub fn doubt(&mut self, region: RegionId) {
-        self.invalidate_region(region)
     }
 
     fn entry_mut(&mut self, region: RegionId) -> Option<&mut Entry> {

@@ -40,10 +40,6 @@ pub struct ExpiringPair {
     pub expire_at_ms: Option<u64>,
 }
 
-/// The former name of [`ExpiringPair`].
-#[deprecated(note = "renamed to `ExpiringPair`")]
-pub type LastingPair = ExpiringPair;
-
 /// The direction of a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Direction {
@@ -265,10 +261,6 @@ pub enum Response {
     Txn(Box<TxnResponse>),
 }
 
-/// The former name of [`Response`].
-#[deprecated(note = "renamed to `Response`")]
-pub use Response as Answer;
-
 /// The destination of a request: a store and a region on that store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
@@ -326,10 +318,6 @@ pub enum RouteQuery {
     /// Looks up the address of a store (PD's `GetStore`).
     Store(StoreId),
 }
-
-/// The former name of [`RouteQuery`].
-#[deprecated(note = "renamed to `RouteQuery`")]
-pub use RouteQuery as Question;
 
 /// The scheduler's response to a [`RouteQuery`].
 #[derive(Clone, Debug, PartialEq, Eq)]

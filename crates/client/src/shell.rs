@@ -106,8 +106,6 @@ pub use changes::Changes;
 pub use cluster::{
     FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats,
 };
-#[allow(deprecated, reason = "released name")]
-pub use export::Written;
 pub use export::{RawExport, WrittenKeys};
 pub use gc::GcRound;
 pub use raw::RawClient;
@@ -122,8 +120,7 @@ use scheduler::Scheduler;
 use tikv::Server;
 use tso::TimestampOracle;
 
-/// Client configuration.
-// Users may construct this struct by listing every field, so adding a field is a breaking change.
+/// Client configuration. A release may add fields, so end a literal with `..Options::default()`.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The default timeouts and retry policy of operations.
@@ -167,6 +164,13 @@ pub struct ClusterState {
     /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if no write has
     /// pinned the key mode yet.
     pub key_mode: Option<KeyMode>,
+}
+
+impl ClusterState {
+    /// Describes a cluster with these modes.
+    pub fn new(api_mode: ApiMode, key_mode: Option<KeyMode>) -> ClusterState {
+        ClusterState { api_mode, key_mode }
+    }
 }
 
 /// A client for one cluster. Clones are cheap, and share connections and the region cache.
@@ -354,16 +358,16 @@ impl Client {
     }
 
     /// Returns how many milliseconds new timestamps are ahead of the clocks of the cluster's
-    /// machines. Returns `None` if no majority agrees on the time, or the scheduler is too old.
+    /// machines. Returns `None` if no majority agrees on the time, and on TiKV.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     #[doc(hidden)]
     pub async fn timestamp_offset_ms(&self) -> Result<Option<i64>> {
-        match self.inner.scheduler.get_cluster_state().await {
-            Err(error) if error.code() == types::Code::Unsupported => Ok(None),
-            state => Ok(state?.timestamp_offset_ms),
+        if self.is_tikv() {
+            return Ok(None);
         }
+        Ok(self.inner.scheduler.get_cluster_state().await?.timestamp_offset_ms)
     }
 
     /// Runs one operation to completion.

@@ -50,9 +50,6 @@ pub(crate) mod transaction;
 mod unblock;
 mod validate;
 
-#[allow(deprecated, reason = "released name")]
-#[doc(hidden)]
-pub use command::Answered;
 #[doc(inline)]
 pub use command::CommitMode;
 #[doc(hidden)]
@@ -65,9 +62,6 @@ pub use expire::ExpireLocks;
 pub use heart_beat::HeartBeat;
 #[doc(hidden)]
 pub use lock::Lock;
-#[allow(deprecated, reason = "released name")]
-#[doc(hidden)]
-pub use machine::Insistent;
 #[doc(hidden)]
 pub use machine::{Input, Machine, Output, Retrying};
 #[doc(hidden)]

@@ -123,7 +123,7 @@ impl WatchOptions {
 
 impl ResumeToken {
     /// The position inside a snapshot, from which a watch takes a new snapshot. No keys have this
-    /// digest at timestamp zero, so an older version responds with a reset or an error.
+    /// digest at timestamp zero, so it equals no real position.
     #[cfg(feature = "driver")]
     pub(crate) const SNAPSHOT: ResumeToken =
         ResumeToken { ts: TimeStamp::ZERO, digest: Some(Digest(u128::MAX)) };

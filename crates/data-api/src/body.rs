@@ -139,11 +139,15 @@ fn count(name: &str, number: f64, max: usize) -> Result<usize> {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(error::invalid("the request body is UTF-16").with_remedy("send it as UTF-8"));
-    }
     // Windows tools start a UTF-8 file with a byte order mark.
-    match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
+    let (text, is_malformed) = encoding_rs::UTF_8.decode_with_bom_removal(body);
+    if is_malformed {
+        return Err(
+            error::invalid("the request body is not valid UTF-8").with_remedy("send it as UTF-8")
+        );
+    }
+
+    match serde_json::from_str(&text) {
         Ok(Object(parsed)) => Ok(parsed),
         Err(error) => {
             let reason = error.to_string().replace("expected f64", "expected an integer");

@@ -153,7 +153,7 @@ impl Cluster {
             (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
         };
 
-        // An older store serves raw reads in any key mode, but they would find nothing.
+        // A store that does not know the key mode yet serves raw reads, but they would find nothing.
         if api_mode == ApiMode::V1 && pinned == Some(KeyMode::Txn) && key_mode == KeyMode::Raw {
             let message = "cannot use raw keys: this cluster holds transactional data";
             return Err(client::Error::refused(Code::KeyModeConflict, message.to_owned()).into());

@@ -1,6 +1,6 @@
 //! Maps failures to problems with a fitting HTTP status.
 
-use client::{Kind, Subcode};
+use client::Kind;
 use http::StatusCode;
 use rpc::net::web_guard::Problem;
 use types::Code;
@@ -61,7 +61,9 @@ pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         (Kind::Undetermined, _) => problem(StatusCode::GATEWAY_TIMEOUT)
             .with_remedy("read the keys to learn whether the write took effect, before you retry"),
         (Kind::Bug, _) => problem(StatusCode::INTERNAL_SERVER_ERROR),
-        (Kind::Conflict, _) if !is_contention(error) => problem(StatusCode::SERVICE_UNAVAILABLE)
+        // The API's transactions never idle, so they are aborted only if a store does not respond or
+        // lets their locks expire.
+        (Kind::Conflict, Code::TxnAborted) => problem(StatusCode::SERVICE_UNAVAILABLE)
             .with_cause("A store was slow or unreachable, so the write was rolled back.")
             .with_remedy(RETRY_OR_DIAGNOSE)
             .retryable(),
@@ -84,22 +86,19 @@ pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
             problem(StatusCode::CONFLICT).with_remedy("omit the query parameter mode")
         }
         (_, Code::ApiVersionMismatch | Code::TtlNotEnabled) => problem(StatusCode::CONFLICT),
-        _ if client::changes::is_below_safe_point(error) => problem(StatusCode::GONE)
+        (_, Code::BelowSafePoint) => problem(StatusCode::GONE)
             .with_remedy("start again with snapshot=true, and without since or Last-Event-ID"),
         (_, Code::Unsupported) => problem(StatusCode::NOT_IMPLEMENTED),
-        (_, Code::InvalidRequest) => problem(StatusCode::BAD_REQUEST),
+        (
+            _,
+            Code::InvalidRequest
+            | Code::ReadTimeout
+            | Code::ResponseTooLarge
+            | Code::ReadOnlyStandby,
+        ) => problem(StatusCode::BAD_REQUEST),
         // The caller cannot correct anything else, such as a store that rejects this node's
         // certificate.
         _ => problem(StatusCode::INTERNAL_SERVER_ERROR),
-    }
-}
-
-/// Returns whether a transaction lost to another one. The API's transactions never idle, so they
-/// are otherwise rolled back only if a store does not respond or lets their locks expire.
-fn is_contention(error: &client::Error) -> bool {
-    match error {
-        client::Error::Aborted { .. } => error.subcode() == Some(Subcode::LockedByNewer),
-        _ => true,
     }
 }
 
@@ -112,17 +111,31 @@ mod tests {
 
     #[test]
     fn rollback_is_a_conflict_only_if_another_transaction_won() {
-        let locked = Subcode::LockedByNewer.tag("any text");
-        for (reason, status) in [
-            ("store 1 at s1:1 is unreachable: timed out", 503),
-            ("another client resolved its locks", 503),
-            ("the data directory is locked by another process", 503),
-            (locked.as_str(), 409),
+        let (start_ts, lock_ts) = (TimeStamp(7), TimeStamp(8));
+        let aborted = |reason: &str| client::Error::Aborted { start_ts, reason: reason.into() };
+        for (error, status) in [
+            (aborted("store 1 at s1:1 is unreachable: timed out"), 503),
+            (aborted("another client resolved its locks"), 503),
+            (client::Error::LockedByNewer { start_ts, lock_ts, key: "a".into() }, 409),
         ] {
-            let error = client::Error::Aborted { start_ts: TimeStamp(7), reason: reason.into() };
             let response = from_cluster(&error, error.to_string()).into_response();
-            assert_eq!(response.status(), status, "{reason}");
+            assert_eq!(response.status(), status, "{error}");
             assert!(response.headers().contains_key(http::header::RETRY_AFTER));
+        }
+    }
+
+    #[test]
+    fn final_rejections_do_not_ask_for_a_retry() {
+        for (code, status) in [
+            (Code::ReadTimeout, 400),
+            (Code::ResponseTooLarge, 400),
+            (Code::ReadOnlyStandby, 400),
+            (Code::BelowSafePoint, 410),
+        ] {
+            let error = client::Error::refused(code, "no");
+            let response = from_cluster(&error, error.to_string()).into_response();
+            assert_eq!(response.status(), status, "{code}");
+            assert!(!response.headers().contains_key(http::header::RETRY_AFTER));
         }
     }
 }

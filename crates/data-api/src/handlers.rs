@@ -32,8 +32,7 @@ use crate::{
 /// The response header with the remaining TTL of a key, in seconds.
 const TTL: HeaderName = HeaderName::from_static("tinykv-ttl");
 
-/// The response header with the read or commit timestamp. It is not a field of the body, because the
-/// released schemas forbid other fields.
+/// The response header with the read or commit timestamp.
 const TIMESTAMP: HeaderName = HeaderName::from_static("tinykv-timestamp");
 
 /// The response header of the write that pins the key mode.

@@ -1,6 +1,6 @@
 //! The error type of the embedding API.
 
-use types::{Code, ErrorClass, catalogue::Subcode};
+use types::{Code, ErrorClass};
 
 /// The result of an operation on an embedded cluster or database.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -64,8 +64,7 @@ impl From<server::StartError> for Error {
 impl From<storage::Error> for Error {
     fn from(error: storage::Error) -> Error {
         let is_undetermined = error.class() == ErrorClass::Undetermined;
-        let message = error.to_string();
-        Error { is_undetermined, ..Error::new(error.code(), Subcode::split(&message).1) }
+        Error { is_undetermined, ..Error::new(error.code(), error.to_string()) }
     }
 }
 

@@ -62,10 +62,6 @@ pub struct CertificateSpec {
     pub valid: Range<Duration>,
 }
 
-/// The former name of [`CertificateSpec`].
-#[deprecated(note = "renamed to `CertificateSpec`")]
-pub type Wanted = CertificateSpec;
-
 /// Creates a CA in `dir`, creating the directory if necessary. Returns the path of the CA
 /// certificate.
 ///
@@ -196,7 +192,7 @@ fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 /// would produce a confusing signature error.
 fn ca_params(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
-    let tail = types::hex::lower(&public[public.len().saturating_sub(4)..]);
+    let tail = hex::encode(&public[public.len().saturating_sub(4)..]);
     let mut params = CertificateParams::default();
     params.distinguished_name = name(&format!("{CA_NAME_PREFIX}{tail}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

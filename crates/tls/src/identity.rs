@@ -1,12 +1,12 @@
 //! The name and the role that a certificate states.
 //!
 //! The role is a subjectAltName URI, `tinykv:ROLE` or `tinykv:ROLE:PREFIX` with the prefix in
-//! hexadecimal. TLS libraries and earlier releases ignore it, and other CAs can issue it too.
+//! hexadecimal. TLS libraries ignore it, and other CAs can issue it too.
 
 use std::fmt;
 
 use rustls::pki_types::CertificateDer;
-use types::{Bytes, hex, parse::bytes::from_hex};
+use types::Bytes;
 use webpki::EndEntityCert;
 
 use crate::name::common_name;
@@ -103,7 +103,7 @@ impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.role.name())?;
         if !self.prefix.is_empty() {
-            write!(f, ":{}", hex::lower(&self.prefix))?;
+            write!(f, ":{}", hex::encode(&self.prefix))?;
         }
         Ok(())
     }
@@ -113,7 +113,9 @@ impl Claim {
     /// Parses a formatted [`Grant`]. Any other text is an unknown role.
     pub fn parse(text: &str) -> Claim {
         let (role, prefix) = match text.split_once(':') {
-            Some((role, prefix)) => (role, from_hex(prefix).filter(|prefix| !prefix.is_empty())),
+            Some((role, prefix)) => {
+                (role, hex::decode(prefix).ok().filter(|prefix| !prefix.is_empty()))
+            }
             None => (text, Some(Vec::new())),
         };
         let grant = prefix.and_then(|prefix| Grant::new(role, prefix.into()).ok());

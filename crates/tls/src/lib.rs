@@ -37,8 +37,6 @@ pub use files::{Files, provider};
 pub use firewall::{Filtered, Firewall};
 pub use identity::{Claim, Grant, Identity, Role};
 pub use node::PeerCheck;
-#[allow(deprecated, reason = "released name")]
-pub use security::Speaks;
 pub use security::{Protocol, Security};
 pub use stream::{Encrypted, Stream, received_bytes, sent_bytes};
 pub use watched::Watched;

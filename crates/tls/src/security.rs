@@ -50,10 +50,6 @@ pub enum Protocol {
     Http,
 }
 
-/// The former name of [`Protocol`].
-#[deprecated(note = "renamed to `Protocol`")]
-pub use Protocol as Speaks;
-
 impl Security {
     /// Loads the certificates in `files` and requires TLS for all connections.
     ///
@@ -162,12 +158,6 @@ impl Security {
     /// Returns whether plaintext connections are allowed.
     pub fn allows_plaintext(&self) -> bool {
         self.allows_plaintext || !self.has_tls()
-    }
-
-    /// The former name of [`Self::allows_plaintext`].
-    #[deprecated(note = "renamed to `allows_plaintext`")]
-    pub fn takes_plain(&self) -> bool {
-        self.allows_plaintext()
     }
 
     /// Connects to `address` (`HOST:PORT`). With TLS, the server's certificate must be valid for

@@ -155,6 +155,15 @@ catalogue! {
         remedy: "run a newer version of tinykv",
         retryable: false, alias: ""
     }
+    PeerTooOld = "TK1051" {
+        title: "another node is too old for a rolling upgrade",
+        cause: "A running node of the cluster has a release before 0.5.0, or the cluster is below \
+                feature level 8. This node has migrated nothing, so its previous binary can still \
+                open the data directory.",
+        remedy: "stop all nodes, and start them with this binary; for a rolling upgrade, first \
+                 upgrade all nodes to tinykv 0.5.0 and run `tinykv level raise`",
+        retryable: false, alias: ""
+    }
     SchedulerUnreachable = "TK2001" {
         title: "scheduler is unreachable",
         cause: "No scheduler responded at any of the given addresses. Each connection was \

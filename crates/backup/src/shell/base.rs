@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use client::{Client, ExpiringPair, Pair};
 use tokio::time::sleep;
-use types::{Bytes, Code, KeyRange, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp};
 
 use super::{
     Repository,
@@ -204,7 +204,6 @@ async fn changed_keys(
                 }
                 remaining.start = part.range.end;
             }
-            Err(error) if error.code() == Code::Unsupported => return Ok(None),
             Err(error) => budget.wait(error).await?,
         }
     }

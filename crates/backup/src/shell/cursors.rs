@@ -24,8 +24,8 @@ pub(super) const SLOTS: u64 = 3;
 /// The number of cursors that stay in the head. They take about 1 KiB.
 const INLINE_CURSORS_MAX: usize = 8;
 
-/// Starts the saved feeds of a head that names files. Older releases read it as one feed of an
-/// unknown key mode. They restore such a log, but do not continue it.
+/// Starts the saved feeds of a head that names files. Inline feeds cannot start with these
+/// bytes, which would stand for one feed of an unknown key mode.
 const FILES_TAG: [u8; 2] = [1, 2];
 
 /// The number of segments between two checks that the files still exist.
@@ -195,7 +195,7 @@ fn count(feeds: &[SavedFeed]) -> usize {
     feeds.iter().map(|feed| feed.cursors.len()).sum()
 }
 
-/// Encodes feeds with their cursors. Every release can resume from a head with this field.
+/// Encodes feeds with their cursors.
 pub(super) fn encode(feeds: &[SavedFeed]) -> Bytes {
     let mut out = Writer::new();
     out.u8(feeds.len() as u8);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, changes::is_below_safe_point};
+use client::Client;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use types::{Bytes, Code, KeyMode, TimeStamp, sync::Mutex};
@@ -365,7 +365,7 @@ impl Follower<'_> {
 fn ends_log(error: &Error) -> bool {
     match error {
         Error::Cluster(error) => {
-            is_below_safe_point(error) || error.code() == Code::KeyModeConflict
+            matches!(error.code(), Code::BelowSafePoint | Code::KeyModeConflict)
         }
         Error::SafePointExceeded | Error::Corrupt { .. } => true,
         _ => false,

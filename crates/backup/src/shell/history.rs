@@ -25,7 +25,7 @@ pub(super) fn ranges(routes: &Routes) -> Vec<KeyRange> {
 }
 
 /// Records that `ranges`, which are whole keyspaces, now hold a snapshot from `source_ts`. Returns
-/// a warning if the scheduler rejects the record, as an older version does.
+/// a warning if the scheduler rejects the record.
 pub(super) async fn record(
     client: &Client,
     ranges: &[KeyRange],

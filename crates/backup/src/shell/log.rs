@@ -375,7 +375,6 @@ fn head_path(log: &str) -> String {
     format!("{LOGS}/{log}")
 }
 
-/// The offsets have their own file, so that older releases can still read and continue the log.
 fn offsets_path(log: &str) -> String {
     format!("{LOGS}/{log}.clock")
 }

@@ -8,7 +8,7 @@ use std::{mem, time::Duration};
 
 use client::Client;
 use tokio::time::{Instant, timeout_at};
-use types::{Code, FeatureLevel, KeyMode, TimeStamp, barrier::BarrierName, key::RangeSet};
+use types::{Code, KeyMode, TimeStamp, barrier::BarrierName, key::RangeSet};
 
 use super::{
     Repository,
@@ -35,8 +35,6 @@ pub(super) struct LogWriter<'a> {
     pub(super) head: Head,
     pub(super) feeds: Feeds,
     cursor_files: CursorFiles,
-    /// The cluster's feature level, as last seen.
-    level: FeatureLevel,
     records: Vec<Record>,
     record_bytes: usize,
     has_txn_reset: bool,
@@ -93,7 +91,6 @@ impl<'a> LogWriter<'a> {
             head,
             feeds,
             cursor_files: CursorFiles::default(),
-            level: FeatureLevel::FIRST,
             records: Vec::new(),
             record_bytes: 0,
             has_txn_reset: false,
@@ -154,7 +151,8 @@ impl<'a> LogWriter<'a> {
         self.record_bytes = 0;
         self.has_txn_reset = false;
 
-        self.save_cursors().await?;
+        let feeds = self.feeds.save();
+        self.head.feeds = self.cursor_files.save(self.repository, &self.head, feeds).await?;
         self.head = self.repository.append(self.head.clone(), segment).await?;
 
         // A stuck backup does not renew its barrier, so that it cannot block GC forever.
@@ -162,22 +160,6 @@ impl<'a> LogWriter<'a> {
             self.advance_barrier().await?;
         }
         Ok(Some(changes))
-    }
-
-    /// Saves the cursors for the next head. They stay in it while a rollback is possible.
-    async fn save_cursors(&mut self) -> Result<()> {
-        let client = self.client;
-        if self.level < FeatureLevel::CURSOR_FILES {
-            self.level = with_retries(async || client.feature_levels().await).await?.cluster;
-        }
-
-        let feeds = self.feeds.save();
-        self.head.feeds = if self.level < FeatureLevel::CURSOR_FILES {
-            cursors::encode(&feeds)
-        } else {
-            self.cursor_files.save(self.repository, &self.head, feeds).await?
-        };
-        Ok(())
     }
 
     /// Measures the clock offset, and stores it if it has changed.

@@ -11,7 +11,7 @@ use client::{
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use types::{ApiMode, KeyRange, hex};
+use types::{ApiMode, KeyRange};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{OnConflict, RestoreOptions, retry::with_retries};
@@ -53,8 +53,8 @@ pub(super) struct Outcome {
 
 /// Writes the policies of a backup, and treats existing policies like existing keys.
 ///
-/// A rejected policy does not fail the restore, because the data needs neither the role `admin` nor
-/// the feature level of policies. The exception is a rule that selects stores.
+/// A rejected policy does not fail the restore, because the data does not need the role `admin`.
+/// The exception is a rule that selects stores.
 ///
 /// # Errors
 /// Returns an error before any write if the cluster rejects such a rule, or if it defines a policy
@@ -245,11 +245,7 @@ async fn put_rules(
     };
     match post_rules(client, &body, check).await {
         Ok(()) => Ok(Some(format!("{warning}: {reason}"))),
-        Err(error) => {
-            // Release 0.2.0 does not know the check `contained`, so the first reason says more.
-            let second = rejection(error)?;
-            Err(Error::Placement(if placement == Placement::Force { second } else { reason }))
-        }
+        Err(error) => Err(Error::Placement(rejection(error)?)),
     }
 }
 
@@ -288,12 +284,11 @@ async fn find_breach(client: &Client, bundle: &Bundle) -> Result<Option<String>>
 
 /// Returns the scheduler's reason if `range` may have a replica on an excluded store.
 async fn check_contained(client: &Client, range: &KeyRange) -> Result<Option<String>> {
-    let [start, end] = [&range.start, &range.end].map(|key| hex::lower(key));
+    let [start, end] = [&range.start, &range.end].map(hex::encode);
     let path = format!("/pd/api/v1/regions/placement?startKey={start}&endKey={end}");
     let progress: Value = with_retries(async || Ok(client.admin().get(&path).await?)).await?;
 
-    // Release 0.2.0 reports only the state.
-    if progress["on_excluded_stores"] == 0 || progress["state"] == "REPLICATED" {
+    if progress["on_excluded_stores"] == 0 {
         return Ok(None);
     }
     let reason = progress["reasons"][0]["reason"].as_str();

@@ -109,7 +109,7 @@ impl LocalStorage {
     }
 
     /// Creates a storage backend rooted at `root` on the file system `fs`.
-    pub fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
+    pub(crate) fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
         LocalStorage { fs, root: root.into(), lock: WriteLock::BACKUP, free_bytes_min: None }
     }
 

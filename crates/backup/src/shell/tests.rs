@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use client::{ExpiringPair, Keyspace, KeyspaceState};
 use encryption::{Keyring, MasterKeys};
 use runtime::{Fs as _, Rng, sim::SimFs};
-use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, parse};
+use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp};
 
 use super::{LocalStorage, Progress, Repository, prune, verify};
 use crate::{
@@ -81,7 +81,7 @@ fn golden() -> Vec<(&'static str, Vec<u8>)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let file = |line: &'static str| {
         let (name, bytes) = line.split_once(' ').unwrap();
-        (name, parse::bytes::from_hex(bytes).unwrap())
+        (name, hex::decode(bytes).unwrap())
     };
     lines.map(file).collect()
 }
@@ -138,7 +138,7 @@ async fn format_1_matches_golden_files() {
 #[test]
 fn format_2_manifest_matches_golden_file() {
     let file = include_str!("../../tests/golden/format-2.txt").lines().last().unwrap();
-    let file = parse::bytes::from_hex(file).unwrap();
+    let file = hex::decode(file).unwrap();
 
     let mut expected = Manifest::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
     let section = |key_set, start: &'static str, end: &'static str| Section {

@@ -39,7 +39,7 @@ pub enum Input {
     Route(RouteReply),
     /// The result of [`Output::ScanRoutes`]: regions in key order, with their leaders.
     Routes(Result<Vec<(Region, Option<StoreId>)>>),
-    /// The result of [`Output::Check`]. It is `None` if the store is too old, or declines to wait.
+    /// The result of [`Output::Check`]. It is `None` if the store declines to wait.
     Checked(StoreId, u64, Result<Option<Checked>, Failure>),
     /// The result of [`Output::Timestamp`].
     Timestamp(Result<TimeStamp>),

@@ -28,7 +28,7 @@ use types::{ClusterId, Code, parse::address};
 use super::{Client, dial, http, scheduler::Scheduler, tikv};
 use crate::{
     Error,
-    error::{EndpointFailure, is_not_leader, split_code},
+    error::{EndpointFailure, is_not_leader},
 };
 
 /// The response header with which a member states that the request never reached a leader.
@@ -231,7 +231,7 @@ impl AdminClient {
             if failure.may_be_applied && !matches!(method, Method::Get) {
                 return Err(Error::Undetermined {
                     operation: format!("{} {path}", method.name()),
-                    reason: format!("scheduler {member}: {}", split_code(&failure.reason).1),
+                    reason: format!("scheduler {member}: {}", Code::split(&failure.reason).1),
                 });
             }
             debug!(member, path, reason = %failure.reason, "scheduler request failed");
@@ -447,7 +447,7 @@ fn into_body(response: http::Response) -> Result<String, AdminError> {
 /// Parses an error response, which is usually the JSON string `message [CODE]`.
 fn parse_error(body: &str) -> (Option<Code>, String) {
     match parse_body(body) {
-        Value::String(text) if text.ends_with(']') => split_code(&text),
+        Value::String(text) if text.ends_with(']') => Code::split(&text),
         Value::String(text) => (None, text),
         other => (None, other.to_string()),
     }

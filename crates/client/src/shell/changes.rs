@@ -68,8 +68,8 @@ impl Changes {
     /// The call waits through outages of any length. Dropping its future loses no events.
     ///
     /// # Errors
-    /// Returns an error if GC has overtaken the feed, or if a store rejects it or is too old to
-    /// serve it. Later calls return the same error.
+    /// Returns an error if GC has overtaken the feed, or if a store rejects it. Later calls return
+    /// the same error.
     pub async fn next(&mut self) -> Result<Vec<Event>> {
         loop {
             if let Some(error) = &self.failure {

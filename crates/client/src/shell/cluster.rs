@@ -29,7 +29,7 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A scheduler member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberInfo {
     /// The member's name.
     pub name: String,
@@ -39,12 +39,15 @@ pub struct MemberInfo {
     pub client_urls: Vec<String>,
     /// Whether the member is the scheduler leader.
     pub is_leader: bool,
+    /// Whether the member is still a learner. A learner does not vote, so it adds no fault tolerance.
+    pub is_learner: bool,
 }
 
 /// The administrative state of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreState {
     /// The store is in service.
+    #[default]
     Up,
     /// The store is being decommissioned, and its regions are being moved to other stores.
     Offline,
@@ -53,7 +56,7 @@ pub enum StoreState {
 }
 
 /// The metadata of a store.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreInfo {
     /// The store ID.
     pub id: StoreId,
@@ -63,6 +66,8 @@ pub struct StoreInfo {
     pub status_address: String,
     /// The TiKV version that the store is compatible with.
     pub version: String,
+    /// The name and the version or commit of the store's binary. May be empty.
+    pub binary: String,
     /// The store's administrative state.
     pub state: StoreState,
     /// The time of the last heartbeat according to the scheduler's clock, in milliseconds since the
@@ -90,7 +95,7 @@ pub struct StoreStats {
 }
 
 /// The scheduler's view of a region.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionInfo {
     /// The region metadata.
     pub region: Region,
@@ -103,7 +108,7 @@ pub struct RegionInfo {
 }
 
 /// The cluster's feature level (see [`types::level`]), and the levels that its nodes support.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureLevels {
     /// The cluster's current feature level.
     pub cluster: FeatureLevel,
@@ -114,7 +119,7 @@ pub struct FeatureLevels {
 }
 
 /// The highest feature level that a store supports.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreLevel {
     /// The store ID.
     pub id: StoreId,
@@ -124,12 +129,18 @@ pub struct StoreLevel {
     pub knows: FeatureLevel,
 }
 
+impl RegionInfo {
+    /// Describes a region that has no down or pending peers.
+    pub fn new(region: Region, leader: Option<StoreId>) -> RegionInfo {
+        RegionInfo { region, leader, down: Vec::new(), pending: Vec::new() }
+    }
+}
+
 impl Client {
     /// Returns the cluster's feature level and the levels that its nodes support.
     ///
     /// # Errors
-    /// Returns an error if the scheduler is unreachable or predates feature levels, or if the
-    /// cluster is not bootstrapped.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn feature_levels(&self) -> Result<FeatureLevels> {
         let request = internal::GetFeatureLevelsRequest::default();
         Ok(feature_levels(self.inner.scheduler.get_feature_levels(request).await?))
@@ -152,19 +163,27 @@ impl Client {
     /// # Errors
     /// Returns an error if no member responds.
     pub async fn members(&self) -> Result<Vec<MemberInfo>> {
-        let request = pdpb::GetMembersRequest::default();
-        let response = self.inner.scheduler.get_members(request).await?;
+        let response = self.pd_members().await?;
+        // PD's protocol does not say which members are learners.
+        let learners = if self.is_tikv() {
+            Vec::new()
+        } else {
+            self.inner.scheduler.describe_members().await?.learners
+        };
+
         let leader = response.leader.map(|leader| leader.member_id);
-        Ok(response
-            .members
-            .into_iter()
-            .map(|member| MemberInfo {
-                is_leader: leader == Some(member.member_id),
-                name: member.name,
-                id: member.member_id,
-                client_urls: member.client_urls,
-            })
-            .collect())
+        let member = |member: pdpb::Member| MemberInfo {
+            is_leader: leader == Some(member.member_id),
+            is_learner: learners.contains(&member.member_id),
+            name: member.name,
+            id: member.member_id,
+            client_urls: member.client_urls,
+        };
+        Ok(response.members.into_iter().map(member).collect())
+    }
+
+    async fn pd_members(&self) -> Result<pdpb::GetMembersResponse> {
+        self.inner.scheduler.get_members(pdpb::GetMembersRequest::default()).await
     }
 
     /// Returns the IDs of the scheduler members that are still learners. Learners do not vote, so
@@ -179,12 +198,6 @@ impl Client {
             Err(Error::Scheduler { code: Code::Unsupported, .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
-    }
-
-    /// The former name of [`Self::learner_members`].
-    #[deprecated(note = "renamed to `learner_members`")]
-    pub async fn learning_members(&self) -> Result<Vec<u64>> {
-        self.learner_members().await
     }
 
     /// Permanently removes a scheduler member. If that member is the leader, leadership is
@@ -219,7 +232,7 @@ impl Client {
         let mut old_leader = None;
 
         loop {
-            let leader = self.members().await?.iter().find(|it| it.is_leader).map(|it| it.id);
+            let leader = self.pd_members().await?.leader.map(|leader| leader.member_id);
             if let (Some(old), Some(leader)) = (old_leader, leader)
                 && to.map_or(leader != old, |to| leader == to)
             {
@@ -265,12 +278,6 @@ impl Client {
         Ok(versions)
     }
 
-    /// The former name of [`Self::store_binary_versions`].
-    #[deprecated(note = "renamed to `store_binary_versions`")]
-    pub async fn store_programs(&self) -> Result<BTreeMap<StoreId, String>> {
-        self.store_binary_versions().await
-    }
-
     fn all_stores(&self) -> BoxFuture<'_, Result<Vec<metapb::Store>>> {
         Box::pin(async move {
             let request =
@@ -294,12 +301,6 @@ impl Client {
         unreachable
     }
 
-    /// The former name of [`Self::unreachable_stores`].
-    #[deprecated(note = "renamed to `unreachable_stores`")]
-    pub async fn unreached(&self, stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
-        self.unreachable_stores(stores).await
-    }
-
     /// Health-checks scheduler `members` concurrently, and returns the IDs of the unreachable ones
     /// with the reason for each.
     pub async fn unreachable_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
@@ -319,12 +320,6 @@ impl Client {
         unreachable
     }
 
-    /// The former name of [`Self::unreachable_members`].
-    #[deprecated(note = "renamed to `unreachable_members`")]
-    pub async fn unreached_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
-        self.unreachable_members(members).await
-    }
-
     /// Returns why `address` is unreachable, or `None` if the server responds. Connecting is not
     /// enough, because the kernel accepts TCP connections even for a paused process. The probe
     /// therefore also sends a health check.
@@ -341,7 +336,7 @@ impl Client {
                 Err(error) => dial::innermost(&error),
             };
             reason.truncate(reason.find(" (os error").unwrap_or(reason.len()));
-            Some(wire::split_code(&reason).1)
+            Some(Code::split(&reason).1)
         })
     }
 
@@ -444,19 +439,6 @@ impl Client {
             end_key: range.end,
         };
         let response = self.inner.scheduler.scan_regions(request).await?;
-
-        if response.regions.is_empty() {
-            // Older servers fill in only `region_metas` and `leaders`.
-            let leaders = response.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
-            let pair = |(region, leader): (metapb::Region, Option<metapb::Peer>)| RegionInfo {
-                region: wire::region(region),
-                leader: wire::leader(leader.as_ref()),
-                down: Vec::new(),
-                pending: Vec::new(),
-            };
-            return Ok(response.region_metas.into_iter().zip(leaders).map(pair).collect());
-        }
-
         Ok(response.regions.into_iter().map(region).collect())
     }
 
@@ -472,9 +454,7 @@ impl Client {
     ) -> Result<Option<RegionInfo>> {
         let key = layout.region_key(&layout.request_key(key.into()));
         Ok(match self.inner.scheduler.route(RouteQuery::RegionOf(key)).await? {
-            Route::Region { region, leader } => {
-                Some(RegionInfo { region, leader, down: Vec::new(), pending: Vec::new() })
-            }
+            Route::Region { region, leader } => Some(RegionInfo::new(region, leader)),
             Route::NoRegion | Route::Store { .. } | Route::NoStore(_) => None,
         })
     }
@@ -534,6 +514,7 @@ fn store(store: metapb::Store) -> StoreInfo {
         address: store.address,
         status_address: store.status_address,
         version: store.version,
+        binary: store.git_hash,
         last_heartbeat_ms: u64::try_from(store.last_heartbeat).unwrap_or(0) / NANOS_PER_MILLI,
         labels: store.labels.into_iter().map(|label| (label.key, label.value)).collect(),
     }

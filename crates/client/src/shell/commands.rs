@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 
 use proto::{
-    kvrpcpb as pb,
+    coprocessor, kvrpcpb as pb,
     tikvpb::{
         BatchCommandsRequest, BatchCommandsResponse,
         batch_commands_request::{self as request, request::Cmd as RequestCmd},
@@ -100,6 +100,25 @@ commands! {
     kv_check_secondary_locks: CheckSecondaryLocks(CheckSecondaryLocksRequest) => CheckSecondaryLocksResponse;
     kv_resolve_lock: ResolveLock(ResolveLockRequest) => ResolveLockResponse;
     kv_txn_heart_beat: TxnHeartBeat(TxnHeartBeatRequest) => TxnHeartBeatResponse;
+}
+
+impl Command for coprocessor::Request {
+    type Response = coprocessor::Response;
+
+    async fn call(self, store: &mut Unary) -> Result<coprocessor::Response, Status> {
+        Ok(store.coprocessor(self).await?.into_inner())
+    }
+
+    fn pack(self) -> RequestCmd {
+        RequestCmd::Coprocessor(self)
+    }
+
+    fn unpack(reply: ResponseCmd) -> Option<coprocessor::Response> {
+        match reply {
+            ResponseCmd::Coprocessor(response) => Some(response),
+            _ => None,
+        }
+    }
 }
 
 /// A connection to a store. Clones share the underlying channel and stream.

@@ -116,10 +116,6 @@ pub struct Dialer {
     preface: &'static [u8],
 }
 
-/// The former name of [`Dialer`].
-#[deprecated(note = "renamed to `Dialer`")]
-pub type Way = Dialer;
-
 impl Dialer {
     /// Creates a dialer for `address` with the given connect timeout. The dialer uses TLS if
     /// `security` has certificates.

@@ -36,6 +36,7 @@ pub struct RawExport {
 
 /// The transactional keys that were written in part of a key range during a time interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WrittenKeys {
     /// The part of the requested range that this result covers. The part starts at the requested
     /// start key, and does not extend past the region that contains that key.
@@ -46,10 +47,6 @@ pub struct WrittenKeys {
     /// after `since`. See [`Client::written_keys`].
     pub others: u64,
 }
-
-/// The former name of [`WrittenKeys`].
-#[deprecated(note = "renamed to `WrittenKeys`")]
-pub type Written = WrittenKeys;
 
 /// The part of a range that falls within one region, and a channel to the region's leader.
 struct RegionPart {
@@ -87,9 +84,8 @@ impl Client {
     /// export reads all column families from one snapshot.
     ///
     /// # Errors
-    /// Returns an error if the store does not respond, or [`Code::Unsupported`] if the store is too
-    /// old to support exports. The request is not retried. After [`Code::Corrupt`], an intact
-    /// replica takes over within seconds, if the region has one.
+    /// Returns an error if the store does not respond. The request is not retried. After
+    /// [`Code::Corrupt`], an intact replica takes over within seconds, if the region has one.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
         let RegionPart { target, channel, request_range, range } =
@@ -148,17 +144,6 @@ impl Client {
             range.end = user_key(response.next_key)?;
         }
         Ok(WrittenKeys { range, keys, others: response.others })
-    }
-
-    /// The former name of [`Self::written_keys`].
-    #[deprecated(note = "renamed to `written_keys`")]
-    pub async fn written(
-        &self,
-        range: KeyRange,
-        since: TimeStamp,
-        until: TimeStamp,
-    ) -> Result<WrittenKeys> {
-        self.written_keys(range, since, until).await
     }
 
     /// Locates the region that contains `range.start`, and restricts `range` to that region.
@@ -250,12 +235,6 @@ impl RawExport {
     /// Returns whether the whole export has been received.
     pub fn is_finished(&self) -> bool {
         self.is_finished
-    }
-
-    /// The former name of [`Self::is_finished`].
-    #[deprecated(note = "renamed to `is_finished`")]
-    pub fn is_over(&self) -> bool {
-        self.is_finished()
     }
 
     /// Returns the next batch of pairs from one column family, in key order, or `None` at the end

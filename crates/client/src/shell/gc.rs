@@ -236,10 +236,7 @@ impl Client {
             exclude_gc_barriers: true,
             ..Default::default()
         };
-        let states = match self.inner.scheduler.get_all_keyspaces_gc_states(request).await {
-            Err(error) if error.code() == Code::Unsupported => Vec::new(),
-            response => response?.gc_states,
-        };
+        let states = self.inner.scheduler.get_all_keyspaces_gc_states(request).await?.gc_states;
 
         let keyspaces =
             states.into_iter().filter_map(|state| match state.keyspace_scope?.keyspace? {

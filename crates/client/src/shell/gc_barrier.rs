@@ -25,7 +25,7 @@ use crate::{
     gc_barrier::{Action, GcBarrier, POLL_INTERVAL, ReaderId},
 };
 
-/// The retry delay if the scheduler lacks the RPC, as PD and older versions do.
+/// The retry delay if the scheduler lacks the RPC, as PD does.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The process ID and the runtime of the background thread, or `None` if it could not be started.
@@ -130,8 +130,7 @@ impl BarrierKeeper {
                 let ttl = Duration::from_secs(ttl_seconds);
                 barrier.on_set(now, ts, TimeStamp(protectable_min_ts), ttl);
             }
-            // An older scheduler with roles reports an unknown RPC as a missing role.
-            Err(error) if matches!(error.code(), Code::Unsupported | Code::RoleMissing) => {
+            Err(error) if error.code() == Code::Unsupported => {
                 barrier.on_failure(now + UNSUPPORTED_RETRY_DELAY);
             }
             Err(_) => barrier.on_failure(now + POLL_INTERVAL),

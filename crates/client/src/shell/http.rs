@@ -24,10 +24,6 @@ pub struct Response {
     pub body: String,
 }
 
-/// The former name of [`Response`].
-#[deprecated(note = "renamed to `Response`")]
-pub type Answer = Response;
-
 /// A request that got no complete response.
 pub(super) struct Failure {
     pub(super) error: io::Error,
@@ -88,18 +84,6 @@ pub async fn send(
         Ok((response, _)) => Ok(response),
         Err(failure) => Err(failure.error),
     }
-}
-
-/// The former name of [`send`].
-#[deprecated(note = "renamed to `send`")]
-pub async fn ask(
-    security: &Security,
-    address: &str,
-    method_and_path: &str,
-    body: &str,
-    time_limit: Duration,
-) -> io::Result<Response> {
-    send(security, address, method_and_path, body, time_limit).await
 }
 
 /// Like [`send`], but also returns the response headers, or how far a failed request got.

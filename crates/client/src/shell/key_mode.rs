@@ -55,7 +55,7 @@ impl Client {
     }
 
     /// Releases the key mode of an API v1 cluster that holds no keys, so that the next write pins
-    /// it again. Requires feature level 6, and the `admin` role if authorization is enabled.
+    /// it again. Requires the `admin` role if authorization is enabled.
     ///
     /// The call merges regions with raw boundaries. In a transactional cluster, it advances the GC
     /// safe point to the present, so deleted keys can no longer be read at older timestamps. It

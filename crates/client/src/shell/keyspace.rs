@@ -171,7 +171,7 @@ impl Client {
             }
         });
         let first = match first.await {
-            // A scheduler with neither RPC cannot create keyspaces.
+            // A PD with neither RPC cannot create keyspaces.
             Err(Error::Scheduler { code: Code::Unsupported, .. }) => Default::default(),
             first => first?,
         };

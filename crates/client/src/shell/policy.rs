@@ -78,9 +78,7 @@ impl Client {
     /// Returns an error if the scheduler is unreachable or rejects a request.
     pub async fn policies(&self) -> Result<Policies> {
         let mut policies = Policies::new();
-        // A scheduler without this route predates all kinds of policy.
-        let Some(label_rules) = self.get_list(LABEL_RULES).await? else { return Ok(policies) };
-        for mut rule in label_rules {
+        for mut rule in self.get_list(LABEL_RULES).await? {
             let Some(labels) = rule.get_mut("labels").and_then(Value::as_array_mut) else {
                 continue;
             };
@@ -92,7 +90,7 @@ impl Client {
             }
         }
 
-        let bundles = self.get_list(RULE_BUNDLES).await?.unwrap_or_default();
+        let bundles = self.get_list(RULE_BUNDLES).await?;
         for bundle in bundles.into_iter().filter_map(without_settings) {
             if let Some(id) = bundle["group_id"].as_str() {
                 policies
@@ -156,10 +154,10 @@ impl Client {
         Ok(default_bundle(&cluster["max_peer_count"]))
     }
 
-    /// Fetches a JSON list. Returns `None` if the scheduler lacks the route, or responds with null.
-    async fn get_list(&self, path: &str) -> Result<Option<Vec<Value>>> {
-        let found = self.admin().find::<Option<Vec<Value>>>(path).await;
-        Ok(found.map_err(|error| error.during(&format!("read {path}")))?.flatten())
+    /// Fetches a JSON list. Like PD, the scheduler may respond with null for an empty one.
+    async fn get_list(&self, path: &str) -> Result<Vec<Value>> {
+        let list: Option<Vec<Value>> = self.admin().get(path).await?;
+        Ok(list.unwrap_or_default())
     }
 
     fn add_resource_groups<'a>(&'a self, policies: &'a mut Policies) -> BoxFuture<'a, Result<()>> {

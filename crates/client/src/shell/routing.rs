@@ -1,8 +1,9 @@
 //! Access to the region cache for callers that send their own requests, such as the load generator.
 //! These callers look up routes here, and report failures so that the cache stays up to date.
 
-use proto::errorpb;
+use proto::{coprocessor, errorpb};
 use tokio::time::{Instant, sleep};
+use tonic::Status;
 use types::{Bytes, KeyRange};
 
 use super::{Client, wire};
@@ -106,21 +107,21 @@ impl Client {
         }
     }
 
-    /// The former name of [`Self::on_region_error`].
-    #[deprecated(note = "renamed to `on_region_error`")]
-    pub fn refused(&self, target: &Target, error: errorpb::Error) -> Result<BackoffReason> {
-        self.on_region_error(target, error)
+    /// Sends a coprocessor request to `target` once, on this client's connections. The caller sets
+    /// the request's context.
+    #[doc(hidden)]
+    pub async fn send_coprocessor(
+        &self,
+        target: &Target,
+        request: coprocessor::Request,
+    ) -> Result<coprocessor::Response, Status> {
+        let connection = self.inner.connections.get(&target.address);
+        connection.map_err(Status::invalid_argument)?.send(request).await
     }
 
     /// Updates the region cache after a request to `target` received no response.
     pub fn on_store_failure(&self, target: &Target) {
         self.inner.routes.lock().on_store_failure(target.context.region_id, target.store);
-    }
-
-    /// The former name of [`Self::on_store_failure`].
-    #[deprecated(note = "renamed to `on_store_failure`")]
-    pub fn unanswered(&self, target: &Target) {
-        self.on_store_failure(target)
     }
 }
 

@@ -665,18 +665,11 @@ impl Scheduler {
         })
     }
 
-    /// The former name of [`Self::pin_key_mode`].
-    #[deprecated(note = "renamed to `pin_key_mode`")]
-    pub fn latch_key_mode(&self, wanted: KeyMode) -> RpcFuture<'_, internal::LatchKeyModeResponse> {
-        self.pin_key_mode(wanted)
-    }
-
     /// Reports the highest IDs and timestamps that a store has seen. Fills in the cluster ID of
     /// `seen`.
     ///
     /// # Errors
-    /// Returns an error if no member responds or the scheduler rejects the request. PD and the
-    /// first tinykv release return [`Code::Unsupported`].
+    /// Returns an error if no member responds or the scheduler rejects the request.
     pub fn report_seen(
         &self,
         seen: internal::ReportSeenRequest,
@@ -703,31 +696,15 @@ impl Scheduler {
         })
     }
 
-    /// The former name of [`Self::add_member`].
-    #[deprecated(note = "renamed to `add_member`")]
-    pub fn take_in(
-        &self,
-        request: internal::TakeInRequest,
-    ) -> RpcFuture<'_, internal::TakeInResponse> {
-        self.add_member(request)
-    }
-
     /// Returns the responding member's identity and its view of the membership, including learners.
     ///
     /// # Errors
-    /// Returns an error if no member responds. PD and the first tinykv release return
-    /// [`Code::Unsupported`].
+    /// Returns an error if no member responds. PD returns [`Code::Unsupported`].
     pub fn describe_members(&self) -> RpcFuture<'_, internal::IntroduceResponse> {
         let request = internal::IntroduceRequest {};
         self.call_with_failover(move |channel| async move {
             MembersClient::new(channel).introduce(request).await
         })
-    }
-
-    /// The former name of [`Self::describe_members`].
-    #[deprecated(note = "renamed to `describe_members`")]
-    pub fn introduce(&self) -> RpcFuture<'_, internal::IntroduceResponse> {
-        self.describe_members()
     }
 
     /// Removes a scheduler member.
@@ -939,7 +916,7 @@ pub(super) fn should_fail_over(status: &Status) -> bool {
 
 /// Converts a gRPC error status from the scheduler into an [`Error::Scheduler`].
 pub fn status_to_error(status: &Status) -> Error {
-    let (code, message) = wire::split_code(status.message());
+    let (code, message) = Code::split(status.message());
     let code = code.unwrap_or(match status.code() {
         GrpcCode::Unimplemented => Code::Unsupported,
         GrpcCode::FailedPrecondition => Code::ClusterMismatch,
@@ -952,19 +929,13 @@ pub fn status_to_error(status: &Status) -> Error {
     }
 }
 
-/// The former name of [`status_to_error`].
-#[deprecated(note = "renamed to `status_to_error`")]
-pub fn refusal(status: &Status) -> Error {
-    status_to_error(status)
-}
-
 /// Checks a PD response header for an error.
 ///
 /// # Errors
 /// Returns [`Error::Scheduler`] if the header contains an error.
 pub fn check(header: Option<&pdpb::ResponseHeader>) -> Result<()> {
     let Some(error) = header.and_then(|header| header.error.as_ref()) else { return Ok(()) };
-    let (code, message) = wire::split_code(&error.message);
+    let (code, message) = Code::split(&error.message);
     let code = match error.r#type() {
         pdpb::ErrorType::Ok => return Ok(()),
         pdpb::ErrorType::NotBootstrapped => Code::NotBootstrapped,

@@ -81,9 +81,9 @@ pub(super) async fn to_store(
     match result {
         Ok(response) if let Some(quota) = quota => Ok(quota.charge(response)),
         Ok(response) => Ok(Ok(response)),
-        // After `InvalidRequest`, the call would collect all pairs from smaller responses.
-        Err(SendError::Store(StoreError::Refused { code: Code::InvalidRequest, message }))
-            if is_bounded && may_be_too_large(&message) =>
+        // After the original error, the call would collect all pairs from smaller responses.
+        Err(SendError::Store(StoreError::Refused { code, message }))
+            if is_bounded && may_be_too_large(code) =>
         {
             Ok(Err(StoreError::Refused { code: Code::EntryTooLarge, message }))
         }
@@ -114,7 +114,7 @@ pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
         return Err(Failure::NotSent(dial::reason(status)));
     }
 
-    let (code, message) = wire::split_code(status.message());
+    let (code, message) = Code::split(status.message());
     match (status.code(), code) {
         // The server reports an undetermined outcome with status `Unavailable` and this error code.
         // On a unary RPC, TiKV clients recognise no other signal for an undetermined outcome.

@@ -8,14 +8,14 @@ use proto::{
     kvrpcpb::{self, LockInfo},
 };
 use types::{
-    Cf, Code, FeatureLevel, KeyMode, KeyRange, StoreId, TimeStamp,
+    Cf, KeyMode, KeyRange, TimeStamp,
     changes::{
         Audit, BlockingLock, Change, Check, CheckKind, Checked, Digest, Outcome, Page, Poll,
         Position, Request,
     },
 };
 
-use super::{Client, FeatureLevels, send, wire};
+use super::{Client, send, wire};
 use crate::{
     KeyLayout,
     request::{Failure, StoreError, Target},
@@ -45,7 +45,7 @@ impl Client {
         let outcomes = match store.changes(message).await {
             Ok(response) => response.into_inner().outcomes,
             Err(status) => {
-                let error = self.explain_old_store(target, send::classify_status(&status)?).await;
+                let error = send::classify_status(&status)?;
                 return Ok(vec![Err(error); request.polls.len()]);
             }
         };
@@ -66,8 +66,7 @@ impl Client {
         Ok(outcomes)
     }
 
-    /// Returns `None` if the store declines to wait. An old store sees a request without polls, and
-    /// gives the same response.
+    /// Returns `None` if the store declines to wait.
     pub(super) async fn send_check(
         &self,
         target: &Target,
@@ -106,29 +105,6 @@ impl Client {
         }
     }
 
-    /// Replaces the error of a store that lacks the RPC.
-    async fn explain_old_store(&self, target: &Target, error: StoreError) -> StoreError {
-        let Target { store, address, .. } = target;
-        let is_old = match &error {
-            StoreError::Refused { code: Code::Unsupported, .. } => true,
-            // With a roles file, a store requires the role `peer` for every method that it does not
-            // know. If the store's version cannot be fetched, the denial is reported as it is.
-            StoreError::Refused { code: Code::RoleMissing, .. } => {
-                self.feature_levels().await.is_ok_and(|levels| predates_feed(&levels, *store))
-            }
-            _ => false,
-        };
-        if !is_old {
-            return error;
-        }
-
-        let message = format!(
-            "store {store} at {address} has no change feed: it runs TiKV or an older version of \
-             tinykv"
-        );
-        StoreError::Refused { code: Code::Unsupported, message }
-    }
-
     fn poll_to_proto(&self, poll: &Poll, layout: KeyLayout) -> FeedPoll {
         let mut context = poll.context;
         context.cluster_id = self.cluster_id();
@@ -149,11 +125,6 @@ impl Client {
             audit_from: poll.audit_from.map(|position| position.encode()).unwrap_or_default(),
         }
     }
-}
-
-/// Returns whether `store` runs a release without the change feed.
-fn predates_feed(levels: &FeatureLevels, store: StoreId) -> bool {
-    levels.stores.iter().any(|found| found.id == store && found.knows < FeatureLevel::CHANGE_FEED)
 }
 
 fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {
@@ -213,23 +184,5 @@ fn lock(lock: LockInfo) -> BlockingLock {
         primary: lock.primary_lock,
         start_ts: TimeStamp(lock.lock_version),
         ttl_ms: lock.lock_ttl,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::StoreLevel;
-
-    #[test]
-    fn old_store_is_recognised_by_its_feature_level() {
-        let store = |id, level| StoreLevel {
-            id: StoreId(id),
-            address: String::new(),
-            knows: FeatureLevel(level),
-        };
-        let stores = vec![store(1, 5), store(2, 6)];
-        let levels = FeatureLevels { cluster: FeatureLevel(5), newest: FeatureLevel(6), stores };
-        assert_eq!([1, 2, 3].map(|id| predates_feed(&levels, StoreId(id))), [true, false, false]);
     }
 }

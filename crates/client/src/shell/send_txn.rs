@@ -481,7 +481,7 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
         KeyError::NotPrimary
     } else if !error.abort.is_empty() {
         // tinykv servers include an error code when the rejection is unrelated to a key.
-        match wire::split_code(&error.abort) {
+        match Code::split(&error.abort) {
             (Some(code), message) => return Err(StoreError::Refused { code, message }),
             (None, message) => KeyError::Aborted(message),
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use proto::internal::{
     ListDeletionsRequest, RangeDeletion, UpdateHistoryRequest, UpdateStandbyRequest,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use types::{Code, KeyRange, StoreId, TimeStamp, standby::Standby};
 
 use super::{
@@ -28,14 +28,7 @@ impl Client {
     pub async fn update_standby(&self, update: Option<Standby>) -> Result<(Standby, Vec<StoreId>)> {
         let state = update.map(|state| state.encode().into());
         let request = UpdateStandbyRequest { cluster_id: 0, state };
-        let response = match self.inner.scheduler.update_standby(request).await {
-            Err(error) if error.code() == Code::Unsupported => {
-                let message = "this cluster cannot be a standby: upgrade all nodes, then run \
-                               `tinykv level raise`";
-                return Err(Error::refused(Code::Unsupported, message));
-            }
-            response => response?,
-        };
+        let response = self.inner.scheduler.update_standby(request).await?;
 
         let state = Standby::decode(&response.state).map_err(|error| {
             Error::refused(Code::NewerFormat, format!("cannot decode the standby state: {error}"))
@@ -46,19 +39,18 @@ impl Client {
     /// Returns a standby's `checkpoint_ts` and `target_ts`, or `None` for any other cluster.
     #[doc(hidden)]
     pub async fn standby_progress(&self) -> Result<Option<(TimeStamp, TimeStamp)>> {
-        let backups = self.admin().find::<Value>("/pd/api/v1/backups").await;
+        let backups = self.admin().request(Method::Get, "/pd/api/v1/backups").await;
         let backups = backups.map_err(|error| error.during("read the standby state"))?;
-        let Some(standby) = backups.as_ref().and_then(|backups| backups.get("standby")) else {
+        let Some(standby) = backups.get("standby") else {
             return Ok(None);
         };
-        if let Some(target_ts) = standby["target_ts"].as_u64() {
-            let checkpoint_ts = standby["checkpoint_ts"].as_u64().unwrap_or(0);
-            return Ok(Some((TimeStamp(checkpoint_ts), TimeStamp(target_ts))));
-        }
 
-        // An older scheduler reports the target only to the `admin` role.
-        let (state, _) = self.update_standby(None).await?;
-        Ok(state.is_fenced().then_some((state.checkpoint_ts, state.target_ts)))
+        let Some(target_ts) = standby["target_ts"].as_u64() else {
+            let what = "the standby state has no target_ts".to_owned();
+            return Err(Error::BadAnswer { who: "the scheduler".to_owned(), what });
+        };
+        let checkpoint_ts = standby["checkpoint_ts"].as_u64().unwrap_or(0);
+        Ok(Some((TimeStamp(checkpoint_ts), TimeStamp(target_ts))))
     }
 
     /// Records that `range` was restored from a snapshot at `source_ts`. Unless `start_ts` is zero,
@@ -84,11 +76,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn range_deletions(&self, since: TimeStamp) -> Result<Vec<(KeyRange, TimeStamp)>> {
         let request = ListDeletionsRequest { since: since.0, ..Default::default() };
-        let deletions = match self.inner.scheduler.list_deletions(request).await {
-            // An older cluster records none, and must still be backed up before its upgrade.
-            Err(error) if error.code() == Code::Unsupported => Vec::new(),
-            response => response?.deletions,
-        };
+        let deletions = self.inner.scheduler.list_deletions(request).await?.deletions;
         let convert =
             |it: RangeDeletion| (KeyRange::new(it.start_key, it.end_key), TimeStamp(it.end_ts));
         Ok(deletions.into_iter().map(convert).collect())

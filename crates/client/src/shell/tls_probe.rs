@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use types::{Code, parse::Address};
 
-use super::{Client, MemberInfo, StoreInfo, dial, wire};
+use super::{Client, MemberInfo, StoreInfo, dial};
 
 impl Client {
     /// Returns the non-loopback addresses of `members` and `stores` that accept plaintext
@@ -33,14 +33,8 @@ impl Client {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// The former name of [`Self::plaintext_ports`].
-    #[deprecated(note = "renamed to `plaintext_ports`")]
-    pub async fn open_doors(&self, members: &[MemberInfo], stores: &[StoreInfo]) -> Vec<String> {
-        self.plaintext_ports(members, stores).await
-    }
-
     /// Asks the stores or schedulers at `addresses` for their TLS setup. A result is `None` if the
-    /// server does not respond or is too old to send a report, or if this client does not use TLS.
+    /// server does not respond with a report, or if this client does not use TLS.
     #[doc(hidden)]
     pub async fn tls_reports(&self, addresses: &[String]) -> Vec<Option<Report>> {
         join_all(addresses.iter().map(|address| self.tls_report(address))).await
@@ -72,7 +66,7 @@ impl Client {
             };
             match dial::health_check(dialer.connect_lazy(), probe_timeout).await {
                 Ok(Some(rejection)) => {
-                    wire::split_code(rejection.message()).0 != Some(Code::TlsMismatch)
+                    Code::split(rejection.message()).0 != Some(Code::TlsMismatch)
                 }
                 Ok(None) => true,
                 Err(_) => false,

@@ -177,12 +177,6 @@ impl TxnClient {
         Ok(min_safe_point <= at.0 && safe_point.await?.safe_point <= at.0)
     }
 
-    /// The former name of [`Self::set_service_safe_point`].
-    #[deprecated(note = "renamed to `set_service_safe_point`")]
-    pub async fn hold_versions(&self, service: &str, at: TimeStamp, ttl: Duration) -> Result<bool> {
-        self.set_service_safe_point(service, at, ttl).await
-    }
-
     /// Tells the scheduler that the backup with the timestamp `backup_ts` has completed. The
     /// scheduler exports the time of the last report as the metric
     /// `tinykv_backup_last_success_timestamp_seconds`.
@@ -190,8 +184,7 @@ impl TxnClient {
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     pub async fn report_backup(&self, backup_ts: TimeStamp) -> Result<()> {
-        // The scheduler reserves this service ID for backup reports. An older scheduler treats the
-        // report as an ordinary service safe point that expires after one second.
+        // The scheduler reserves this service ID for backup reports.
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: None,
             service_id: BarrierName::LastBackup.to_bytes(),
@@ -210,12 +203,6 @@ impl TxnClient {
         let (service_id, _) = self.client.barrier_id(service).await?;
         let request = pdpb::UpdateServiceGcSafePointRequest { service_id, ..Default::default() };
         self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
-    }
-
-    /// The former name of [`Self::remove_service_safe_point`].
-    #[deprecated(note = "renamed to `remove_service_safe_point`")]
-    pub async fn release_versions(&self, service: &str) -> Result<()> {
-        self.remove_service_safe_point(service).await
     }
 
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// The interval between polls of the key mode, and of older stores, which cannot wait for changes.
+/// The interval between polls of the key mode, and of stores that decline to wait for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A watch of up to this many regions reads at a new timestamp in each poll. A larger watch lets
@@ -197,14 +197,12 @@ impl Client {
         let watched = layout.request_range(range.clone());
         let KeyRange { start: start_key, end: end_key } = watched.clone();
         let request = ListDeletionsRequest { cluster_id: 0, since: since.0, start_key, end_key };
-        let response = match self.inner.scheduler.list_deletions(request).await {
-            // An older scheduler has no records, or shows them only to writers without a prefix.
-            Err(error) if matches!(error.code(), Code::Unsupported | Code::RoleMissing) => {
-                tracing::debug!(%error, "cannot list the range deletions for a watch");
-                return Ok(Records::default());
-            }
-            response => response?,
-        };
+        let response = self.inner.scheduler.list_deletions(request).await?;
+        if response.is_unrecorded {
+            let message = "cannot watch: the cluster's feature level is too low to record range \
+                           deletions; run `tinykv level raise`";
+            return Err(Error::refused(Code::Unsupported, message));
+        }
 
         let mut deletions = Vec::new();
         for deletion in response.deletions {
@@ -216,8 +214,7 @@ impl Client {
                 deletions.push((keys.intersect(&range), TimeStamp(deletion.end_ts)));
             }
         }
-        let intact_since = (!response.is_unrecorded).then_some(TimeStamp(response.intact_since));
-        Ok(Records { deletions, intact_since })
+        Ok(Records { deletions, intact_since: TimeStamp(response.intact_since) })
     }
 }
 
@@ -228,7 +225,7 @@ impl Watch {
     /// # Errors
     /// Returns a [retryable](Error::is_retryable) error during an outage. The next call then
     /// continues without a gap. Any other error is final, for example if the caller may not read
-    /// the range, or if the watch is [below the GC safe point](crate::changes::is_below_safe_point).
+    /// the range, or if the watch is [below the GC safe point](Code::BelowSafePoint).
     pub async fn next(&mut self) -> Result<Option<WatchEvent>> {
         loop {
             let event = self.sequencer.pop();

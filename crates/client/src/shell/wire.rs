@@ -12,7 +12,6 @@ use types::{
     RegionError, RegionId, RequestContext, StoreId, TimeStamp,
 };
 
-pub(super) use crate::error::split_code;
 use crate::{KeyLayout, Pair, error::names_corruption, request::StoreError};
 
 /// The `request_source` of a backup's reads. For such a read, a store ignores the versions that
@@ -20,7 +19,7 @@ use crate::{KeyLayout, Pair, error::names_corruption, request::StoreError};
 pub const BACKUP_SOURCE: &str = "tinykv_backup";
 
 /// The `request_source` of a get that only reports a conflict on its key, for `tinykv top`. A get
-/// has routing and authorization already, and an older store serves it without harm.
+/// has routing and authorization already.
 pub const CONFLICT_SOURCE: &str = "tinykv_conflict";
 
 /// Builds the protobuf context for a store request.
@@ -48,8 +47,8 @@ pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context 
 /// Tells the store for how long the client will wait for the response.
 pub(super) fn with_timeout(mut context: kvrpcpb::Context, timeout: Duration) -> kvrpcpb::Context {
     context.tinykv_timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-    // This limit stops an abandoned read, which a batch cannot cancel. An older store's error is not
-    // retryable, so the client's own timer gets a head start of one second.
+    // This limit stops an abandoned read, which a batch cannot cancel. The client's own timer gets a
+    // head start of one second, so that the caller sees a timeout rather than the store's error.
     context.max_execution_duration_ms = u64::from(context.tinykv_timeout_ms) + 1000;
     context
 }
@@ -136,7 +135,7 @@ pub(super) fn pairs(pairs: Vec<kvrpcpb::KvPair>) -> Result<Vec<Pair>, StoreError
 /// Converts a store's error string into a rejection. tinykv servers use the format
 /// `message [CODE]; try: remedy`. Strings without a code become `InvalidRequest`.
 pub(super) fn rejection(text: &str) -> StoreError {
-    let (code, message) = split_code(text);
+    let (code, message) = Code::split(text);
     StoreError::Refused { code: code.unwrap_or(Code::InvalidRequest), message }
 }
 
@@ -182,17 +181,17 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
     } else if let Some(large) = error.raft_entry_too_large {
         RegionError::RaftEntryTooLarge { region, size: large.entry_size }
     } else if let Some(undetermined) = error.undetermined_result {
-        RegionError::Undetermined { reason: split_code(&undetermined.message).1 }
+        RegionError::Undetermined { reason: Code::split(&undetermined.message).1 }
     } else if error.stale_command.is_some() {
         // The leader changed while the command was in flight, so the command may still have been
         // committed.
-        RegionError::Undetermined { reason: split_code(&error.message).1 }
+        RegionError::Undetermined { reason: Code::split(&error.message).1 }
     } else if let Some(full) = error.disk_full {
         return StoreError::Refused {
             code: Code::DiskFull,
             message: format!("disk full: {}", full.reason),
         };
-    } else if let (Some(code), message) = split_code(&error.message)
+    } else if let (Some(code), message) = Code::split(&error.message)
         && !code.entry().retryable
     {
         return StoreError::Refused { code, message };
@@ -251,15 +250,26 @@ mod tests {
     }
 
     #[test]
+    fn rejections_of_neighbouring_releases_are_final() {
+        for (text, expected) in [
+            ("no [subcode=read-timeout] [TK4108]; try: x", Code::InvalidRequest),
+            ("no [TK4112] [TK4108]; try: x", Code::ReadTimeout),
+            ("no [TK4199]; try: x", Code::InvalidRequest),
+        ] {
+            let error = errorpb::Error { message: text.into(), ..Default::default() };
+            let error = region_error(error, &RequestContext::default());
+            assert!(
+                matches!(error, StoreError::Refused { code, .. } if code == expected),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
     fn error_codes_are_parsed_from_messages() {
         let text = "this cluster holds raw data [TK4101]; try: use the other API";
-        assert_eq!(
-            split_code(text),
-            (Some(Code::KeyModeConflict), "this cluster holds raw data".to_owned())
-        );
-        assert_eq!(split_code("TTL not enabled"), (None, "TTL not enabled".to_owned()));
-        assert_eq!(split_code("odd [TK"), (None, "odd [TK".to_owned()));
-        assert_eq!(split_code("odd [TK0000] text").0, None);
+        let message = "this cluster holds raw data".to_owned();
+        assert_eq!(rejection(text), StoreError::Refused { code: Code::KeyModeConflict, message });
         assert_eq!(
             rejection("no such thing"),
             StoreError::Refused { code: Code::InvalidRequest, message: "no such thing".to_owned() }

@@ -275,18 +275,13 @@ impl Command {
     /// Returns whether this is a cleanup command that runs after the transaction has ended. No
     /// caller waits for a cleanup command. If the command is lost, other clients resolve the locks
     /// instead.
-    pub fn is_cleanup(&self) -> bool {
+    #[cfg(feature = "driver")]
+    pub(crate) fn is_cleanup(&self) -> bool {
         match self {
             Command::Commit { decides, .. } => !decides,
             Command::Rollback { .. } | Command::Unlock { .. } => true,
             _ => false,
         }
-    }
-
-    /// The former name of [`Self::is_cleanup`].
-    #[deprecated(note = "renamed to `is_cleanup`")]
-    pub fn is_left_behind(&self) -> bool {
-        self.is_cleanup()
     }
 
     /// Returns the command name used in error messages.
@@ -443,10 +438,6 @@ pub struct TxnResponse {
     pub left: Option<Box<Command>>,
 }
 
-/// The former name of [`TxnResponse`].
-#[deprecated(note = "renamed to `TxnResponse`")]
-pub type Answered = TxnResponse;
-
 impl TxnResponse {
     /// Creates a successful response.
     pub fn ok(reply: Reply) -> TxnResponse {
@@ -456,11 +447,5 @@ impl TxnResponse {
     /// Creates a response for a command that was rejected with key errors.
     pub fn rejected(errors: Vec<KeyError>) -> TxnResponse {
         TxnResponse { reply: Reply::Refused, errors, left: None }
-    }
-
-    /// The former name of [`Self::rejected`].
-    #[deprecated(note = "renamed to `rejected`")]
-    pub fn refused(errors: Vec<KeyError>) -> TxnResponse {
-        Self::rejected(errors)
     }
 }

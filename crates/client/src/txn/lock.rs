@@ -39,10 +39,6 @@ pub enum LockIntent {
     Absence,
 }
 
-/// The former name of [`LockIntent`].
-#[deprecated(note = "renamed to `LockIntent`")]
-pub use LockIntent as Wish;
-
 /// The keys and parameters of a pessimistic lock request.
 #[derive(Clone, Debug)]
 pub struct Plan {

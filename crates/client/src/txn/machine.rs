@@ -6,11 +6,11 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
-use types::{Bytes, TimeStamp, key};
+use types::{Bytes, TimeStamp};
 
 use super::command::{Command, KeyError, Lock, TxnResponse};
 use crate::{
-    Error, Kind, Subcode,
+    Error, Kind,
     backoff::{Backoff, BackoffReason},
 };
 
@@ -77,10 +77,6 @@ pub struct Retrying<M> {
     budget: RetryBudget,
     is_waiting: bool,
 }
-
-/// The former name of [`Retrying`].
-#[deprecated(note = "renamed to `Retrying`")]
-pub use Retrying as Insistent;
 
 impl<M> Retrying<M> {
     /// Wraps `machine`. `timeout` limits the time spent fetching each timestamp. `seed` only
@@ -258,8 +254,7 @@ pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
 
 /// Returns the error of a transaction that aborts instead of waiting for a newer one.
 pub(super) fn yield_to_newer(start_ts: TimeStamp, key: &Bytes, lock_ts: TimeStamp) -> Error {
-    let reason = format!("key {} is locked by newer transaction {lock_ts}", key::display(key));
-    Error::Aborted { start_ts, reason: Subcode::LockedByNewer.tag(&reason) }
+    Error::LockedByNewer { start_ts, lock_ts, key: key.clone() }
 }
 
 /// Returns the error for a reply that does not match its command type. A mismatch indicates a bug

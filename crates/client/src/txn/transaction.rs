@@ -279,19 +279,6 @@ impl Transaction {
         std::iter::from_fn(|| cursor.take_page()).flatten().collect()
     }
 
-    /// The former name of [`Self::merge_scan`].
-    #[deprecated(note = "renamed to `merge_scan`")]
-    pub fn lay_over(
-        &self,
-        pairs: Vec<Pair>,
-        range: &KeyRange,
-        limit: usize,
-        direction: Direction,
-        keys_only: bool,
-    ) -> Vec<Pair> {
-        self.merge_scan(pairs, range, limit, direction, keys_only)
-    }
-
     /// Buffers a put. A pessimistic transaction must have locked the key.
     pub fn put(&mut self, key: Bytes, value: Bytes) {
         let entry = match self.buffer.get(&key) {
@@ -336,12 +323,6 @@ impl Transaction {
                 self.buffer.insert_mut(key, Entry::Lock);
             }
         }
-    }
-
-    /// The former name of [`Self::lock_at_commit`].
-    #[deprecated(note = "renamed to `lock_at_commit`")]
-    pub fn touch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
-        self.lock_at_commit(keys)
     }
 
     /// Returns the value of a key that this transaction has written, or has locked and read.

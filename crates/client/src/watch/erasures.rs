@@ -17,8 +17,8 @@ use crate::changes::Cursor;
 pub(crate) struct Records {
     /// The deleted user keys, each with a timestamp by which the deletion has ended.
     pub(crate) deletions: Vec<(KeyRange, TimeStamp)>,
-    /// The timestamp from which `deletions` is complete, or `None` if there are no records.
-    pub(crate) intact_since: Option<TimeStamp>,
+    /// The timestamp from which `deletions` is complete.
+    pub(crate) intact_since: TimeStamp,
 }
 
 /// Matches the recorded deletions with the resets that a watch has delivered.
@@ -33,8 +33,7 @@ impl Records {
     /// Returns whether a watch that resumes from `token` must reset all of its keys. A narrower reset
     /// is not enough, because the consumer may have lost its connection inside a wider one.
     pub(crate) fn invalidate(&self, token: ResumeToken) -> bool {
-        let is_intact = self.intact_since.map_or(token.digest.is_some(), |ts| token.ts >= ts);
-        !is_intact || !self.deletions.is_empty()
+        token.ts < self.intact_since || !self.deletions.is_empty()
     }
 }
 

@@ -141,7 +141,11 @@ fn each_deletion_resets_its_regions_once_it_has_ended() {
     let mut cursors = regions.clone().map(|range| Cursor::after_reset(range, TimeStamp(1)));
     let mut check = |erasures: &mut Erasures, end_ts, until| {
         let deletions = vec![(KeyRange::new("a1", "b5"), TimeStamp(end_ts))];
-        erasures.check(Records { deletions, intact_since: None }, &mut cursors, TimeStamp(until))
+        erasures.check(
+            Records { deletions, intact_since: TimeStamp::ZERO },
+            &mut cursors,
+            TimeStamp(until),
+        )
     };
 
     let mut erasures = Erasures::default();
@@ -155,9 +159,13 @@ fn each_deletion_resets_its_regions_once_it_has_ended() {
 }
 
 #[test]
-fn only_a_digest_can_replace_missing_records() {
-    assert!(Records::default().invalidate(TimeStamp(5).into()));
-    assert!(!Records::default().invalidate(ResumeToken::new(TimeStamp(5), Some(Digest(1)))));
+fn token_before_the_records_or_a_deletion_needs_a_reset() {
+    let token = |ts| ResumeToken::new(TimeStamp(ts), Some(Digest(1)));
+    let mut records = Records { deletions: Vec::new(), intact_since: TimeStamp(5) };
+    assert!(records.invalidate(token(4)) && !records.invalidate(token(5)));
+
+    records.deletions.push((KeyRange::all(), TimeStamp(6)));
+    assert!(records.invalidate(token(5)));
 }
 
 #[test]

@@ -224,7 +224,7 @@ impl Feed {
             WatchEvent::Put { key, commit_ts, delta, .. }
             | WatchEvent::Delete { key, commit_ts, delta, .. } => {
                 let effect = match commit_ts {
-                    // Older stores send no delta.
+                    // The contents of a reset have no delta.
                     Some(ts) => delta.map(|delta| Effect::Version(*ts, delta)),
                     None => Some(Effect::RawWrite(Bytes::copy_from_slice(key))),
                 };

@@ -23,7 +23,7 @@ use super::{
 use crate::{encoding::Encoding, error::Result};
 
 /// How long a watcher keeps its own watch after a gap, while slots are plentiful. Each gap costs a
-/// scan, and an older store causes a gap with every write.
+/// scan.
 const REJOIN_DELAY: Duration = Duration::from_secs(10);
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -18,10 +18,10 @@ impl Code {
     ///
     /// A code of a later release becomes [`Code::InvalidRequest`], so that a client does not retry
     /// an error that it does not understand. The message then keeps the tag.
-    pub fn split(text: &str) -> (Option<Code>, &str) {
-        let Some((message, digits, rest)) = last_tag(text) else { return (None, text) };
+    pub fn split(text: &str) -> (Option<Code>, String) {
+        let Some((message, digits, _)) = last_tag(text) else { return (None, text.to_owned()) };
         let Some(code) = Code::parse(digits) else {
-            return (Some(Code::InvalidRequest), &text[..text.len() - rest.len()]);
+            return (Some(Code::InvalidRequest), format!("{message} [TK{digits}]"));
         };
 
         if code == Code::InvalidRequest
@@ -29,9 +29,9 @@ impl Code {
             && let Some(specific) = Code::parse(digits)
             && specific.is_unknown_to_previous_release()
         {
-            return (Some(specific), inner);
+            return (Some(specific), inner.to_owned());
         }
-        (Some(code), message)
+        (Some(code), message.to_owned())
     }
 
     /// Returns whether stores send this code although 0.5.0 lacks it. A client of 0.5.0 reads only
@@ -58,7 +58,7 @@ mod tests {
     fn every_code_survives_the_wire() {
         for &code in Code::ALL {
             let text = format!("{}; try: {}", code.tag("no"), code.entry().remedy);
-            assert_eq!(Code::split(&text), (Some(code), "no"));
+            assert_eq!(Code::split(&text), (Some(code), "no".into()));
         }
     }
 
@@ -71,14 +71,17 @@ mod tests {
 
     #[test]
     fn code_of_a_later_release_is_final() {
-        assert_eq!(Code::split("no [TK7777]; try: x"), (Some(Code::InvalidRequest), "no [TK7777]"));
+        assert_eq!(
+            Code::split("no [TK7777]; try: x"),
+            (Some(Code::InvalidRequest), "no [TK7777]".into())
+        );
     }
 
     #[test]
     fn text_without_a_tag_has_no_code() {
         for text in ["", "TTL not enabled", "odd [TK", "odd [TK41]", "odd [TKabcd]", "a [TK410é]"]
         {
-            assert_eq!(Code::split(text), (None, text));
+            assert_eq!(Code::split(text), (None, text.into()));
         }
     }
 
@@ -86,7 +89,7 @@ mod tests {
     fn tag_inside_the_message_is_not_the_code() {
         for message in ["key a [TK4112] is invalid", "invalid key a [TK5008]"] {
             let text = Code::InvalidRequest.tag(message);
-            assert_eq!(Code::split(&text), (Some(Code::InvalidRequest), message));
+            assert_eq!(Code::split(&text), (Some(Code::InvalidRequest), message.into()));
         }
     }
 }

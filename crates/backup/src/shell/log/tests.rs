@@ -8,7 +8,7 @@ use object_store::{
     throttle::{ThrottleConfig, ThrottledStore},
 };
 use runtime::{Clock as _, Rng, real::RealClock, sim::SimFs};
-use types::{ApiMode, Bytes, Cf, ClusterId, KeyMode, KeyRange, codec::Writer, parse};
+use types::{ApiMode, Bytes, Cf, ClusterId, KeyMode, KeyRange, codec::Writer};
 
 use super::*;
 use crate::{
@@ -420,7 +420,7 @@ fn clock_offset_format_is_pinned() {
     offsets.add(TimeStamp::ZERO, TimeStamp(9), -4096);
     let file = offsets.encode();
     let (version, payload, _) = types::codec::get_record(&file).unwrap();
-    assert_eq!((version, &*types::hex::lower(payload)), (1, "0000000000000009fffffffffffff000"));
+    assert_eq!((version, &*hex::encode(payload)), (1, "0000000000000009fffffffffffff000"));
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn log_format_matches_golden_file() {
 
     let lines = include_str!("../../../tests/golden/log-1.txt").lines();
     let files = lines.filter(|line| !line.starts_with('#'));
-    let files: Vec<_> = files.map(|line| parse::bytes::from_hex(line).unwrap()).collect();
+    let files: Vec<_> = files.map(|line| hex::decode(line).unwrap()).collect();
     head.advance(&segment, Position::of(1, &files[0]));
     head.feeds = Bytes::from_static(&[0]);
 

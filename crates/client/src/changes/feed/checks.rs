@@ -35,8 +35,6 @@ const WAIT_RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Store {
     target: Target,
-    /// Whether the store did not understand the last check.
-    pub(super) is_old: bool,
     check: Option<SentCheck>,
     /// The ID and the regions of the wait in flight.
     wait: Option<(u64, BTreeSet<RegionId>)>,
@@ -86,7 +84,6 @@ impl Feed {
             slot.state = State::Quiet(target.store, end);
             let store = self.stores.entry(target.store).or_insert_with(|| Store {
                 target: target.clone(),
-                is_old: false,
                 check: None,
                 wait: None,
                 next_wait_at: Duration::ZERO,
@@ -147,11 +144,10 @@ impl Feed {
 
         let Some(sent) = store.check.take_if(|sent| sent.id == id) else { return Ok(()) };
         let target = store.target.clone();
-        let mut changed = BTreeSet::<u32>::new();
-        if let Ok(checked) = &reply {
-            store.is_old = checked.is_none();
-            changed.extend(checked.iter().flat_map(|checked| &checked.changed));
-        }
+        let changed: BTreeSet<u32> = match &reply {
+            Ok(Some(checked)) => checked.changed.iter().copied().collect(),
+            Ok(None) | Err(_) => BTreeSet::new(),
+        };
 
         for (offset, (start, end)) in (0..).zip(&sent.cursors) {
             // A reset or a join may have replaced the cursor.

@@ -173,8 +173,6 @@ impl Feed {
 
     fn poll(&self, start: &Bytes, target: &Target, range: KeyRange) -> Poll {
         let slot = &self.slots[start];
-        // An old store gets a poll for every region in every round, which must not wake them all.
-        let is_old = self.stores.get(&target.store).is_some_and(|store| store.is_old);
         let (pushed_ts, pushed) = slot.pushed.clone().unwrap_or((self.goal(), Vec::new()));
         let poll = Poll {
             context: target.context,
@@ -183,7 +181,7 @@ impl Feed {
             range,
             since: slot.cursor.since,
             until_max: self.goal().min(pushed_ts),
-            is_fresh: slot.is_lagging || self.is_small() || (self.options.low_latency && !is_old),
+            is_fresh: slot.is_lagging || self.is_small() || self.options.low_latency,
             accepts_resets: true,
             audit_from: slot.audit.as_ref().map(|audit| audit.from),
             pushed,

@@ -23,7 +23,7 @@ struct Cost {
 
 struct Mock {
     regions: u64,
-    has_old_stores: bool,
+    declines_waits: bool,
     feed: Feed,
     cache: RegionCache,
     now: Duration,
@@ -37,7 +37,7 @@ impl Mock {
         configure(&mut options);
         Mock {
             regions,
-            has_old_stores: false,
+            declines_waits: false,
             feed: Feed::new(options, Start::Snapshot, KeyLayout::RawV1, 1).unwrap(),
             cache: RegionCache::new(),
             now: Duration::from_secs(1),
@@ -84,7 +84,9 @@ impl Mock {
                 let outcomes = request.polls.iter().map(|poll| Ok(outcome(&request, poll)));
                 Input::Reply(id, Ok(outcomes.collect()))
             }
-            Output::Check { id, target, .. } if self.has_old_stores => {
+            Output::Check { id, target, check }
+                if check.kind == CheckKind::Wait && self.declines_waits =>
+            {
                 Input::Checked(target.store, id, Ok(None))
             }
             Output::Check { id, target, check } if check.kind == CheckKind::Wait => {
@@ -169,10 +171,10 @@ fn wait_starts_a_round_early_at_any_number_of_regions() {
 }
 
 #[test]
-fn old_stores_get_ordinary_polls_at_the_interval() {
-    let mut mock = Mock { has_old_stores: true, ..Mock::new(100, watch) };
+fn stores_that_decline_to_wait_are_checked_at_the_interval() {
+    let mut mock = Mock { declines_waits: true, ..Mock::new(100, watch) };
     mock.round();
     let started_at = mock.now;
-    assert_eq!(mock.round(), Cost { requests: STORES, polls: 100, ..Cost::default() });
+    assert_eq!(mock.round(), Cost { checks: STORES, ..Cost::default() });
     assert_eq!(mock.now - started_at, Duration::from_millis(100));
 }

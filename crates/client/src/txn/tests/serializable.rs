@@ -173,10 +173,7 @@ fn crossed_commits() -> ([Result<Option<TimeStamp>, Error>; 2], Duration) {
 fn older_transaction_yields_instead_of_deadlocking() {
     let ([older, newer], waited) = crossed_commits();
     let error = older.unwrap_err();
-    assert_eq!(
-        (error.kind(), error.subcode()),
-        (Kind::Conflict, Some(crate::Subcode::LockedByNewer))
-    );
+    assert_eq!((error.kind(), error.code()), (Kind::Conflict, Code::LockedByNewer));
     assert!(newer.is_ok() && waited < limits::CLIENT_LOCK_TTL);
 }
 
