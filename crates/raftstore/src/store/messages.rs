@@ -149,10 +149,8 @@ impl<A> Store<A> {
             return Ok(());
         }
 
-        // A reset store may have forgotten the source's entries that it has acknowledged for a
-        // merge. Its target is therefore repaired after the merge has ended.
         if matches!(raft.body, RaftBody::Barrier { .. })
-            && self.merger.state(region_id).and_then(MergeState::source).is_some()
+            && self.merge_delays_repair(region_id, message.from.store_id)
         {
             return Ok(());
         }

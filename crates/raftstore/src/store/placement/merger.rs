@@ -459,6 +459,21 @@ impl<A> Store<A> {
         };
         self.merger.target_of(source).filter(is_leaderless)
     }
+
+    /// Returns whether the reset replica of `target` on `store` must wait for the end of a merge.
+    /// That store may have forgotten the source's entries that it has acknowledged. The repaired
+    /// replica would then halt at `Commit`.
+    ///
+    /// The store that leads the source does not wait. It has the source's whole log, and only it can
+    /// decide the merge, which it learns of from the repaired target.
+    pub(crate) fn merge_delays_repair(&self, target: RegionId, store: StoreId) -> bool {
+        let Some(source) = self.merger.state(target).and_then(MergeState::source) else {
+            return false;
+        };
+        let source = self.cx.peers.get(&source.id);
+        let leader = source.and_then(|peer| peer.find(peer.node.role().leader));
+        leader.is_none_or(|leader| leader.store_id != store)
+    }
 }
 
 /// Returns whether a region has changed since it had the epoch `earlier`.

@@ -108,3 +108,28 @@ fn lost_commit_is_replayed_from_the_log() {
         pair.expect_merged("new");
     });
 }
+
+#[test]
+fn merge_ends_if_the_store_that_leads_the_source_has_a_reset_target() {
+    for_each_seed(|seed| {
+        let mut pair = Pair::new(seed);
+        let (target, source) = (pair.target.id, pair.source.id);
+        pair.nodes[&SECOND].engine.sync().unwrap();
+        pair.crash(SECOND);
+        pair.lose_log(SECOND);
+
+        // The store gets its source repaired and leads it, but hears nothing of the target.
+        pair.block(target, SECOND);
+        pair.start(SECOND);
+        must_put(&mut pair, "x", "old");
+        pair.lead("x", SECOND);
+        assert_eq!(pair.region("x").id, source);
+        pair.begin();
+        ticks(&mut pair, 30);
+        assert!(pair.is_merging(FIRST) && pair.nodes[&SECOND].store.has_reset_peers());
+
+        pair.clear_filters();
+        pair.expect_either_outcome();
+        assert!(!pair.nodes[&SECOND].store.has_reset_peers());
+    });
+}
