@@ -146,7 +146,7 @@ impl Status {
 
     /// Returns true if store `id` is a tombstone, or is no longer listed.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
-        self.stores.iter().all(|store| store.id != id || store.state == "gone")
+        self.stores.iter().all(|store| store.id != id || store.state == "tombstone")
     }
 
     fn store(&self, id: u64) -> anyhow::Result<&StoreStatus> {

@@ -120,11 +120,6 @@ impl Tinykv {
         self.client.members().await.map_err(failure)
     }
 
-    /// Fetches the IDs of the scheduler members that are still learners.
-    pub async fn learner_members(&self) -> CallResult<Vec<u64>> {
-        self.client.learner_members().await.map_err(failure)
-    }
-
     /// Removes a scheduler member.
     pub async fn remove_member(&self, id: u64) -> CallResult<()> {
         self.client.remove_member(id).await.map_err(failure)

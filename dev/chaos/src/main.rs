@@ -57,11 +57,8 @@ struct Cli {
     /// The number of concurrent workload tasks in one-store mode.
     #[arg(long, default_value_t = 8, value_name = "N", requires = "one_store")]
     writers: u16,
-    /// The value of storage.engine [default: tinykv's default].
-    #[arg(long, value_name = "NAME")]
-    engine: Option<String>,
     /// Flush often, and make each read of an SST wait for a simulated disk.
-    #[arg(long, conflicts_with_all = ["engine", "older"])]
+    #[arg(long, conflicts_with_all = ["older"])]
     slow_reads: bool,
     /// The file system for disk faults.
     #[arg(long, value_enum, default_value_t = FileSystem::Ext4, conflicts_with_all = ["throughput", "drills"])]
@@ -82,7 +79,7 @@ struct Cli {
     emptied_regions: Option<u32>,
     /// Instead of brief faults, inject this many lasting faults into four stores. Every region must
     /// keep serving. --minutes can end the run earlier.
-    #[arg(long, value_name = "N", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "engine"])]
+    #[arg(long, value_name = "N", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions"])]
     sick_stores: Option<u32>,
     /// The number of seconds for which a lasting fault stays after the cluster has reacted to it.
     #[arg(long, default_value_t = 20, value_name = "S", requires = "sick_stores")]
@@ -100,7 +97,7 @@ struct Cli {
     throughput: Option<Fault>,
     /// Instead of injecting faults under load, carry out the manual's recovery procedures. Runs the
     /// drills whose name contains one of these comma-separated strings [default: all].
-    #[arg(long, value_name = "FILTERS", num_args = 0.., value_delimiter = ',', conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "throughput", "only", "load", "minutes", "engine"])]
+    #[arg(long, value_name = "FILTERS", num_args = 0.., value_delimiter = ',', conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "throughput", "only", "load", "minutes"])]
     drills: Option<Vec<String>>,
     /// The number of concurrent drills.
     #[arg(long, default_value_t = 6, value_name = "N", requires = "drills", value_parser = clap::value_parser!(u8).range(1..))]
@@ -235,9 +232,8 @@ fn main() -> anyhow::Result<ExitCode> {
     };
     let binary = existing(&binary)?;
     let dir = scratch.path().to_owned();
-    let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
     let slow_reads = SLOW_READS.into_iter().filter(|_| options.slow_reads).map(str::to_owned);
-    let settings = engine.chain(slow_reads).chain(options.settings.clone()).collect();
+    let settings = slow_reads.chain(options.settings.clone()).collect();
 
     if let Some(fault) = options.throughput {
         let throughput = block_on(throughput::measure(fault, binary, dir, settings))??;

@@ -67,7 +67,7 @@ impl Stage {
         let count = self.cluster.schedulers().len();
         let all_vote = wait_for(async || {
             let members = self.client.members().await?;
-            let has_learners = !self.client.learner_members().await?.is_empty();
+            let has_learners = members.iter().any(|member| member.is_learner);
             Ok((members.len() == count && !has_learners).then_some(()))
         });
         all_vote.await.context("not all scheduler members are voters")

@@ -7,19 +7,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::Context;
 use bytes::Bytes;
 use client::{KeyLayout, shell::http};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
-use types::{FeatureLevel, Region, RegionId};
+use types::{Region, RegionId};
 
 use crate::{
     connect::wait_for,
     dial::Tinykv,
     direct::{RAW, Regions, TXN, region_key},
-    kv::Failure,
     load,
     probe::PROBE_KEY,
     stage::Stage,
@@ -34,10 +33,6 @@ const BOUNDARIES: std::ops::Range<usize> = 2..6;
 
 /// The timeout for a merge request. The scheduler responds before the merge starts.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long empty regions must survive below the feature level of merges. The stores measure them
-/// within a second, and the split-merge interval is another second.
-const UNMERGED_PERIOD: Duration = Duration::from_secs(5);
 
 /// The number of completed merges in each workload's key space. Both numbers are lower bounds,
 /// because a region may appear and disappear between two region lists.
@@ -125,7 +120,7 @@ pub(crate) async fn reshape(
     loop {
         sleep(Duration::from_millis(rng.u64(REQUEST_DELAY_MS))).await;
         let pairs = regions.neighbours(&keys[0], &keys[keys.len() - 1]);
-        // Errors are ignored. Faults, other operators and a low feature level all cause them.
+        // Errors are ignored. Faults and other operators cause them.
         if pairs.len() <= rng.usize(BOUNDARIES) {
             let _ = client.split(&[keys[rng.usize(1..keys.len())].clone()]).await;
             continue;
@@ -151,51 +146,6 @@ impl Stage {
             Ok((counts.raw_merges > 0 && counts.txn_merges > 0).then_some(()))
         });
         merged.await.with_context(|| format!("too few merges: {:?}", self.regions.merges()))
-    }
-
-    /// Checks that a cluster below the feature level of merges neither merges empty regions nor
-    /// accepts a merge request. Returns the start keys of the empty regions, or `None` if the
-    /// cluster's level already allows merges.
-    pub(crate) async fn check_merges_are_disabled(&self) -> anyhow::Result<Option<Vec<Bytes>>> {
-        let level = wait_for(async || self.client.feature_level().await.map(Some)).await?;
-        if level >= FeatureLevel::REGION_MERGE {
-            return Ok(None);
-        }
-
-        // These keys sort after the workload's keys, so `reshape` leaves their regions alone.
-        let keys = region_keys(RAW, (0..4).map(|number| format!("chaos/unused/{number}").into()));
-        wait_for(async || Ok(self.client.split(&keys).await?.then_some(())))
-            .await
-            .context("cannot create empty regions")?;
-
-        sleep(UNMERGED_PERIOD).await;
-        let merges = self.regions.merges().total();
-        ensure!(merges == 0, "{merges} regions were merged at feature level {level}");
-
-        let pairs = self.regions.neighbours(&keys[0], &keys[keys.len() - 1]);
-        let pair = pairs.first().context("the empty regions are not listed")?;
-        let [left, right] = pair.map(|id| id.0.to_string());
-        match self.cluster.run_cli(&["regions", "merge", &right, &left]) {
-            Ok(output) => bail!("a merge was accepted at feature level {level}: {output}"),
-            Err(error) if error.to_string().contains("feature level") => Ok(Some(keys)),
-            Err(error) => Err(error.context("a merge was rejected for the wrong reason")),
-        }
-    }
-
-    /// Waits until the scheduler has merged the empty regions that start at `keys`, and until
-    /// regions of both workloads have merged.
-    pub(crate) async fn check_merges_are_enabled(&self, keys: &[Bytes]) -> anyhow::Result<()> {
-        wait_for(async || {
-            let regions = self.client.regions().await?;
-            match regions.iter().filter(|info| keys.contains(&info.region.range.start)).count() {
-                // The last empty region stays if its neighbour is a hot spot.
-                0 | 1 => Ok(Some(())),
-                count => Err(Failure::Rejected(format!("{count} empty regions remain"))),
-            }
-        })
-        .await
-        .context("the scheduler did not merge the empty regions")?;
-        self.wait_for_merges().await
     }
 }
 

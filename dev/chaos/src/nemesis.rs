@@ -58,8 +58,7 @@ pub enum Nemesis {
     Upgrade,
     /// Performs a rolling downgrade of all nodes.
     Downgrade,
-    /// Raises the cluster's feature level. Regions must merge only afterwards, and the older
-    /// version must then fail to start.
+    /// Raises the cluster's feature level. The older version must then fail to start.
     RaiseLevel,
     /// Deletes the filler keys of this many regions, which must then merge into a handful.
     EmptyRegions(u32),

@@ -415,8 +415,7 @@ impl Stage {
         Ok(names(&node_ids))
     }
 
-    /// Raises the feature level, and checks that regions merge only afterwards. Then checks that a
-    /// store fails to start with the older version, and restarts the store with the newer version.
+    /// Raises the feature level, and checks that a store then fails to start with the older version.
     async fn raise_level(&mut self) -> anyhow::Result<String> {
         // An older version with the same feature level can still open the data.
         let level =
@@ -425,7 +424,6 @@ impl Stage {
             return Ok(format!("both versions support feature level {level}"));
         }
 
-        let empty_regions = self.check_merges_are_disabled().await?;
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.
         while let Err(error) = self.cluster.run_cli(&["level", "raise"]) {
@@ -434,25 +432,18 @@ impl Stage {
             }
             sleep(self.random_delay(300, 600)).await;
         }
-        if let Some(keys) = empty_regions {
-            self.check_merges_are_enabled(&keys).await?;
-        }
 
         // At first, the store may not know the new level yet, and only the scheduler rejects it.
-        // After a restart, the store has also raised its directory format.
+        // After a restart, the store has also persisted the level.
         let node_id = self.any_store();
         self.fail_to_roll_back(node_id).await?;
         self.wait_available().await?;
-        let log = self.fail_to_roll_back(node_id).await?;
-        if level < types::FeatureLevel::COMPRESSION && !log.contains("has format") {
-            bail!("the older version did not report the newer directory format\n{log}");
-        }
+        self.fail_to_roll_back(node_id).await?;
         Ok(format!("{node_id} failed to start on the older version as expected"))
     }
 
-    /// Checks that a store exits on the older version, and restarts it on the newer version. Returns
-    /// the log tail of the failed start.
-    async fn fail_to_roll_back(&mut self, node_id: NodeId) -> anyhow::Result<String> {
+    /// Checks that a store exits on the older version, and restarts it on the newer version.
+    async fn fail_to_roll_back(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         self.cluster.stop(node_id).await?;
         self.cluster.node_mut(node_id).version = Version::Older;
         self.start(&[node_id])?;
@@ -469,8 +460,7 @@ impl Stage {
 
         self.cluster.mark_exited(node_id);
         self.cluster.node_mut(node_id).version = Version::Newer;
-        self.start(&[node_id])?;
-        Ok(log)
+        self.start(&[node_id])
     }
 }
 

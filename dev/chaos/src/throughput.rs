@@ -7,13 +7,14 @@
 use std::{fmt, path::PathBuf, time::Duration};
 
 use anyhow::{anyhow, ensure};
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
 use tokio::time::sleep;
 
 use crate::{
     admin::Admin,
-    connect::{STORES, retry, wait_for_replication, workload_dialer},
+    connect::{STORES, retry, wait_for, wait_for_replication, workload_dialer},
     dial::Tinykv,
     direct::Regions,
     disk::FileSystem,
@@ -24,6 +25,9 @@ use crate::{
 
 /// The number of regions. Each store leads a third of them.
 const REGIONS: usize = 12;
+
+/// The default number of keys of `tinykv bench`.
+const BENCHMARK_KEYS: usize = 100_000;
 
 /// The size of each store's disk in MiB, if the fault needs loop disks.
 const DISK_MIB: u64 = 4096;
@@ -126,8 +130,16 @@ async fn start(cluster: &mut Cluster) -> anyhow::Result<()> {
     let client = workload_dialer(0).dial(&cluster.endpoints()).await?;
     wait_for_replication(&client, &Regions::default()).await?;
 
+    // The first write chooses the key mode, which decides how the split keys are encoded.
+    let key = |part: usize| format!("tinykv-bench:{:027}", part * BENCHMARK_KEYS / REGIONS).into();
+    let keys: Vec<Bytes> = (1..REGIONS).map(key).collect();
+    wait_for(async || {
+        client.put_all(keys.clone(), "value".into()).await?;
+        Ok(client.split(&keys).await?.then_some(()))
+    })
+    .await?;
+
     let admin = Admin::of(cluster);
-    admin.json::<IgnoredAny>(&format!("bench regions --regions {REGIONS} --seconds 1")).await?;
     retry(REACTION_TIMEOUT, async || spread_leaders(&admin, &client).await).await
 }
 

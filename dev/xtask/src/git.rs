@@ -38,15 +38,3 @@ pub(crate) fn tree_number(root: &Path) -> u64 {
     let tree = git(root, &["rev-parse", "HEAD^{tree}"]).unwrap_or_default();
     tree.get(..12).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
 }
-
-/// Commits a new file in a test's repository.
-#[cfg(test)]
-pub(crate) fn commit_file(root: &Path, file: &str) {
-    let path = root.join(file);
-    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-    std::fs::write(path, file).unwrap();
-
-    git(root, &["add", file]).unwrap();
-    let commit = "-c user.name=test -c user.email=test@localhost commit --no-gpg-sign -nm test";
-    git(root, &Vec::from_iter(commit.split(' '))).unwrap();
-}

@@ -147,8 +147,9 @@ impl Site {
     pub(super) async fn await_healthy(&self) -> anyhow::Result<()> {
         let connection = self.connect().await?;
         let is_healthy = async || {
-            let members = connection.members().await?.len();
-            let learners = connection.learner_members().await?.len();
+            let members = connection.members().await?;
+            let learners = members.iter().filter(|member| member.is_learner).count();
+            let members = members.len();
             let is_complete = members == self.cluster.schedulers().len() && learners == 0;
             ensure!(is_complete, "the scheduler has {members} members, with {learners} learners");
             Admin::of(&self.cluster).status().await?.check_recovered()
