@@ -7,25 +7,11 @@ use client::Security;
 use tokio::runtime::{Builder, LocalOptions};
 
 use crate::{
+    args::{CompareArgs, LoadArgs, parse_seconds},
+    disk::{self, DiskArgs},
     error::Error,
-    generator::{
-        args::{CompareArgs, EchoServerArgs, RunArgs, parse_seconds},
-        disk::{self, DiskArgs},
-        echo_server,
-        run::{run_compare, run_single},
-        workload::Workload,
-    },
-    release::{
-        aggregates::{self, AggregatesArgs},
-        compaction::{self, CompactionArgs},
-        contention::{self, ContentionArgs},
-        gates::{self, args::GatesArgs},
-        idle::{self, IdleArgs},
-        neighbors::{self, NeighborsArgs},
-        regions::{self, RegionsArgs},
-        replica::{self, ReplicaArgs},
-        timestamps::{self, TimestampsArgs},
-    },
+    run::{run_compare, run_single},
+    workload::Workload,
 };
 
 /// Arguments of `tinykv bench`.
@@ -40,7 +26,7 @@ enum BenchCommand {
     // The help text lists the subcommands in this order.
     #[command(flatten)]
     Workload(WorkloadCommand),
-    /// Benchmark the cluster and a baseline in alternating rounds, and print the ratios.
+    /// Benchmark a workload and a baseline in alternating rounds, and print the ratios.
     Compare(CompareArgs),
     /// Measure a local disk: fsyncs with and without a large concurrent write, and random reads.
     /// Needs no server.
@@ -48,98 +34,47 @@ enum BenchCommand {
     /// Run the TinyKV course's competition workload on three in-process stores with tiny regions
     /// that split constantly.
     Competition(CompetitionArgs),
-
-    // The release benchmarks are for maintainers, so the help text omits them.
-    /// Measure point read latency while the stores compute SQL aggregates.
-    #[command(hide = true)]
-    SqlAggregates(AggregatesArgs),
-    /// Measure optimistic and pessimistic transactions as more and more clients increment one
-    /// counter.
-    #[command(hide = true)]
-    Contention(ContentionArgs),
-    /// Measure write throughput and CPU cost as the number of regions grows.
-    #[command(hide = true)]
-    Regions(RegionsArgs),
-    /// Measure the CPU and memory usage of an idle cluster, with few regions and with many.
-    #[command(hide = true)]
-    Idle(IdleArgs),
-    /// Measure write latency while the stores run full compactions.
-    #[command(hide = true)]
-    Compaction(CompactionArgs),
-    /// Measure how fast a replica moves to another store, and write latency during the move.
-    #[command(hide = true)]
-    Replica(ReplicaArgs),
-    /// Measure one client's latency while other clients send maximum-size requests of every kind.
-    /// Requires storage.api v2.
-    #[command(hide = true)]
-    Neighbors(NeighborsArgs),
-    /// Measure the scheduler's timestamp (TSO) throughput and latency.
-    #[command(hide = true)]
-    Timestamps(TimestampsArgs),
-    /// Start temporary clusters and check them against the performance targets for a release.
-    #[command(hide = true)]
-    Gates(GatesArgs),
-
-    /// Run the no-op echo server. Used internally by `--target echo`.
-    #[command(hide = true)]
-    EchoServer(EchoServerArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum WorkloadCommand {
     /// Benchmark raw point reads of 40-byte keys.
-    RawGet(RunArgs),
+    RawGet(LoadArgs),
     /// Benchmark raw single-key writes.
-    RawPut(RunArgs),
+    RawPut(LoadArgs),
     /// Benchmark a mix of raw point reads and writes.
-    RawMixed(RunArgs),
+    RawMixed(LoadArgs),
     /// Benchmark short raw range scans.
-    RawScan(RunArgs),
+    RawScan(LoadArgs),
     /// Benchmark KvGet point reads from one snapshot. To begin a transaction per read, use
     /// txn-mixed --read-percent 100.
-    TxnRead(RunArgs),
+    TxnRead(LoadArgs),
     /// Benchmark SQL point queries that fetch a row by primary key.
-    SqlPoint(RunArgs),
+    SqlPoint(LoadArgs),
     /// Benchmark SQL point queries that look up a row ID in a unique index.
-    SqlIndex(RunArgs),
+    SqlIndex(LoadArgs),
     /// Benchmark write-only transactions.
-    TxnWrite(RunArgs),
+    TxnWrite(LoadArgs),
     /// Benchmark read-write transactions.
-    TxnMixed(RunArgs),
+    TxnMixed(LoadArgs),
     /// Benchmark TPC-B style bank transfers, then verify that the balances add up.
-    Tpcb(RunArgs),
+    Tpcb(LoadArgs),
     /// Run YCSB workload A: 50% reads, 50% updates.
-    YcsbA(RunArgs),
+    YcsbA(LoadArgs),
     /// Run YCSB workload B: 95% reads, 5% updates.
-    YcsbB(RunArgs),
+    YcsbB(LoadArgs),
     /// Run YCSB workload C: 100% reads.
-    YcsbC(RunArgs),
+    YcsbC(LoadArgs),
     /// Run YCSB workload D: 95% reads of recent records, 5% inserts.
-    YcsbD(RunArgs),
+    YcsbD(LoadArgs),
     /// Run YCSB workload E: 95% short scans, 5% inserts.
-    YcsbE(RunArgs),
+    YcsbE(LoadArgs),
     /// Run YCSB workload F: 50% reads, 50% read-modify-writes.
-    YcsbF(RunArgs),
-}
-
-impl BenchCommand {
-    /// Returns whether the command changes the user's cluster without cleaning up.
-    fn leaves_data(&self) -> bool {
-        matches!(
-            self,
-            Self::SqlAggregates(_)
-                | Self::Contention(_)
-                | Self::Regions(_)
-                | Self::Idle(_)
-                | Self::Compaction(_)
-                | Self::Replica(_)
-                | Self::Neighbors(_)
-        )
-    }
+    YcsbF(LoadArgs),
 }
 
 impl WorkloadCommand {
-    fn parts(&mut self) -> (Workload, &mut RunArgs) {
+    fn parts(&mut self) -> (Workload, &mut LoadArgs) {
         match self {
             Self::RawGet(args) => (Workload::RawGet, args),
             Self::RawPut(args) => (Workload::RawPut, args),
@@ -164,26 +99,11 @@ impl WorkloadCommand {
 impl BenchArgs {
     /// Sets the TLS configuration used to connect to the cluster.
     pub fn with_security(mut self, security: Security) -> BenchArgs {
-        use BenchCommand::{
-            Compaction, Compare, Contention, Idle, Neighbors, Regions, Replica, SqlAggregates,
-            Timestamps,
-        };
         match &mut self.command {
-            BenchCommand::Workload(command) => command.parts().1.load.security = security,
-            Contention(args) => args.security = security,
-            Compare(args) => args.load.security = security,
-            Regions(args) => args.load.security = security,
-            Idle(args) => args.security = security,
-            Compaction(args) => args.load.security = security,
-            SqlAggregates(args) => args.load.security = security,
-            Neighbors(args) => args.load.security = security,
-            Replica(args) => args.load.security = security,
-            Timestamps(args) => args.security = security,
+            BenchCommand::Workload(command) => command.parts().1.security = security,
+            BenchCommand::Compare(args) => args.load.security = security,
             // These subcommands use no cluster, or start their own.
-            BenchCommand::Disk(_)
-            | BenchCommand::Gates(_)
-            | BenchCommand::Competition(_)
-            | BenchCommand::EchoServer(_) => {}
+            BenchCommand::Disk(_) | BenchCommand::Competition(_) => {}
         }
         self
     }
@@ -222,47 +142,33 @@ pub struct CompetitionArgs {
 /// Returns an [`Error`] if the benchmark cannot run. Failed requests do not cause an error. They
 /// are counted in the report.
 pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
-    if let BenchCommand::EchoServer(args) = &args.command {
-        return echo_server::run(args);
-    }
-    if args.command.leaves_data() {
-        eprintln!(
-            "warning: this benchmark can leave keys and regions behind, and can pin the key mode; \
-             see `tinykv key-mode --help`"
-        );
-    }
-
-    let os_error = |source| Error::Os { what: "create the async runtime", source };
-    let runtime = Builder::new_current_thread()
-        .enable_all()
-        .build_local(LocalOptions::default())
-        .map_err(os_error)?;
-
-    let result = runtime.block_on(async {
+    block_on(async {
         match args.command {
             BenchCommand::Workload(mut command) => {
-                let (workload, args) = command.parts();
-                run_single(workload, args, endpoints, json).await
+                let (workload, load) = command.parts();
+                run_single(workload, load, endpoints, json).await
             }
-            BenchCommand::SqlAggregates(args) => aggregates::run(args, endpoints, json).await,
-            BenchCommand::Contention(args) => contention::run(args, endpoints, json).await,
             BenchCommand::Compare(args) => run_compare(&args, endpoints, json).await,
-            BenchCommand::Regions(args) => regions::run(args, endpoints, json).await,
-            BenchCommand::Idle(args) => idle::run(args, endpoints, json).await,
-            BenchCommand::Compaction(args) => compaction::run(args, endpoints, json).await,
-            BenchCommand::Replica(args) => replica::run(args, endpoints, json).await,
-            BenchCommand::Neighbors(args) => neighbors::run(args, endpoints, json).await,
-            BenchCommand::Timestamps(args) => timestamps::run(args, endpoints, json).await,
             BenchCommand::Disk(args) => disk::run(args, json).await,
-            BenchCommand::Gates(args) => gates::run(args, json).await,
-            BenchCommand::EchoServer(_) => Ok(()), // Handled above.
             BenchCommand::Competition(_) => Err(Error::Usage(
                 "cannot run the competition: it needs an in-process cluster, which the bench \
                  crate cannot start"
                     .to_owned(),
             )),
         }
-    });
+    })
+}
+
+/// Runs `work` on a new single-threaded runtime, as all measurements require.
+///
+/// # Errors
+/// Returns the error of `work`, or `Os` if the runtime cannot be created.
+pub fn block_on<T, E: From<Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build_local(LocalOptions::default())
+        .map_err(|source| Error::Os { what: "create the async runtime", source })?;
+    let result = runtime.block_on(work);
 
     // Do not wait for connections to close gracefully. The server may already have exited.
     runtime.shutdown_timeout(Duration::ZERO);
@@ -270,8 +176,6 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
 }
 
 #[cfg(test)]
-mod parse_tests;
+mod cluster_tests;
 #[cfg(test)]
-mod tests;
-#[cfg(test)]
-mod txn_tests;
+pub(crate) mod parse_tests;

@@ -4,8 +4,8 @@ use clap::Parser;
 use client::txn::{CommitMode, Locking};
 
 use super::*;
-use crate::generator::{
-    args::{BaselineName, LoadArgs, TargetName},
+use crate::{
+    args::Baseline,
     window::{Arrivals, Pace},
     workload::Distribution,
 };
@@ -21,10 +21,10 @@ pub(super) fn parse(line: &str) -> Result<BenchCommand, String> {
     Cli::try_parse_from(words).map(|cli| cli.bench.command).map_err(|error| error.to_string())
 }
 
-pub(super) fn parse_workload(line: &str) -> (Workload, LoadArgs) {
+pub(crate) fn parse_workload(line: &str) -> (Workload, LoadArgs) {
     let Ok(BenchCommand::Workload(mut command)) = parse(line) else { panic!("{line}") };
     let (workload, args) = command.parts();
-    (workload, args.load.clone())
+    (workload, args.clone())
 }
 
 fn load(line: &str) -> LoadArgs {
@@ -38,53 +38,39 @@ fn clap_definition_is_valid() {
 }
 
 #[test]
-fn help_lists_general_subcommands_first() {
+fn help_lists_workloads_first() {
     let command = <Cli as clap::CommandFactory>::command();
     let names: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
-    assert_eq!(names[15..20], ["ycsb-f", "compare", "disk", "competition", "sql-aggregates"]);
+    assert_eq!(names[15..], ["ycsb-f", "compare", "disk", "competition"]);
 }
 
 #[test]
 fn documented_command_lines_parse() {
-    let Ok(BenchCommand::Workload(WorkloadCommand::RawGet(run))) =
-        parse("raw-get --clients 64 --seconds 3")
-    else {
-        panic!()
-    };
-    assert_eq!(run.target, TargetName::Tinykv);
-    assert_eq!((run.load.clients, run.load.seconds), (64, Duration::from_secs(3)));
-    assert_eq!((run.load.connections, run.load.keys, run.load.value_size), (4, 100_000, 256));
+    let (workload, run) = parse_workload("raw-get --clients 64 --seconds 3");
+    assert_eq!(
+        (workload, run.clients, run.seconds),
+        (Workload::RawGet, 64, Duration::from_secs(3))
+    );
+    assert_eq!((run.connections, run.keys, run.value_size), (4, 100_000, 256));
 
-    let line = "raw-put --target etcd --members 3 --clients 1 --seconds 0.5 --rate 2500 --value-size \
-         1000 --keys 10";
-    let Ok(BenchCommand::Workload(WorkloadCommand::RawPut(run))) = parse(line) else { panic!() };
-    assert_eq!((run.target, run.load.members, run.load.rate), (TargetName::Etcd, 3, Some(2_500.0)));
+    let run = load("raw-put --clients 1 --seconds 0.5 --rate 2500 --value-size 1000 --keys 10");
+    assert_eq!((run.rate, run.value_size), (Some(2_500.0), 1_000));
+    assert_eq!(load("raw-scan --scan-limit 7").scan_limit, 7);
 
-    let line = "compare raw-mixed --with echo --clients 256 --batch 16 --seconds 2 --rounds 7";
+    let line = "compare sql-point --with txn-read --clients 256 --batch 16 --seconds 2 --rounds 7";
     let Ok(BenchCommand::Compare(compare)) = parse(line) else { panic!() };
     assert_eq!(
         (compare.workload, compare.with, compare.rounds),
-        (Workload::RawMixed, BaselineName::Echo, 7)
+        (Workload::SqlPoint, Baseline::TxnRead, 7)
     );
 
-    assert!(matches!(parse("echo-server --listen 127.0.0.1:0"), Ok(BenchCommand::EchoServer(_))));
-    assert!(matches!(
-        parse("raw-scan --scan-limit 7"),
-        Ok(BenchCommand::Workload(WorkloadCommand::RawScan(_)))
-    ));
-
-    let line = "txn-write --pessimistic --keys-per-txn 2 --across-regions 3 --two-phase";
-    let Ok(BenchCommand::Workload(WorkloadCommand::TxnWrite(run))) = parse(line) else { panic!() };
-    let txns = &run.load.txns;
+    let txns = load("txn-write --pessimistic --keys-per-txn 2 --across-regions 3 --two-phase").txns;
     assert_eq!((txns.locking(), txns.mode()), (Locking::Pessimistic, CommitMode::TwoPhase));
     assert_eq!((txns.keys_per_txn, txns.across_regions, txns.over), (2, Some(3), None));
 
-    let line = "compare ycsb-f --over txn --with etcd --distribution uniform";
-    let Ok(BenchCommand::Compare(compare)) = parse(line) else { panic!() };
-    assert_eq!(compare.load.distribution(compare.workload), Distribution::Uniform);
-
-    let Ok(BenchCommand::Workload(WorkloadCommand::YcsbD(run))) = parse("ycsb-d") else { panic!() };
-    assert_eq!(run.load.distribution(Workload::YcsbD), Distribution::Latest);
+    let uniform = load("ycsb-f --over txn --distribution uniform");
+    assert_eq!(uniform.distribution(Workload::YcsbF), Distribution::Uniform);
+    assert_eq!(load("ycsb-d").distribution(Workload::YcsbD), Distribution::Latest);
 }
 
 #[test]
@@ -96,10 +82,10 @@ fn invalid_arguments_are_rejected_with_a_reason() {
         ("raw-get --rate 0", "0.001"),
         ("raw-get --seconds=-1", "not a duration"),
         ("raw-get --api v7", "unknown API mode"),
-        ("compare raw-get --with tinykv", "possible values: echo, etcd, raw-put, txn-read"),
-        ("compare tpcb --with echo", "invalid value 'tpcb'"),
+        ("compare raw-get --with tinykv", "possible values: raw-put, txn-read"),
+        ("compare tpcb --with raw-put", "invalid value 'tpcb'"),
         ("txn-write --keys-per-txn 0", "0 is not in 1..="),
-        ("compare --with echo", "<WORKLOAD>"),
+        ("compare --with raw-put", "<WORKLOAD>"),
         ("write-everything", "unrecognized subcommand"),
     ] {
         let error = parse(line).unwrap_err();
@@ -108,15 +94,17 @@ fn invalid_arguments_are_rejected_with_a_reason() {
 }
 
 #[test]
-fn conflicting_options_are_usage_errors() {
-    assert!(load("raw-get --clients 256 --batch 16").check().is_ok());
-    let error = load("raw-get --clients 100 --batch 16").check().unwrap_err();
-    assert_eq!(error.to_string(), "--clients 100 is not a multiple of --batch 16");
-    assert!(
-        load("raw-get --clients 1 --batch 16 --rate 100").check().is_ok(),
-        "an open loop should ignore --clients"
-    );
-    assert!(load("raw-get --seconds 0").check().is_err());
+fn invalid_options_are_rejected_before_connecting() {
+    let run = |line: &str| run(BenchArgs { command: parse(line).unwrap() }, &[], true);
+    for line in [
+        "raw-get --seconds 0",
+        "raw-put --pessimistic",
+        "compare raw-get --with raw-put --two-phase",
+    ] {
+        assert!(matches!(run(line), Err(Error::Usage(_))), "{line}");
+    }
+    let error = run("raw-get").unwrap_err();
+    assert_eq!(error.to_string(), "scheduler unavailable: no endpoints given");
 }
 
 #[test]
@@ -126,7 +114,7 @@ fn inapplicable_options_are_usage_errors() {
         (Workload::Tpcb, "--two-phase --branches 5", None),
         (Workload::YcsbA, "--over txn --pessimistic", None),
         (Workload::YcsbA, "--pessimistic", None),
-        (Workload::YcsbA, "--clients 3 --batch 2", Some("--clients 3 is not a multiple")),
+        (Workload::YcsbA, "--clients 3 --batch 2", None),
         (Workload::YcsbA, "--over raw --pessimistic", Some("--pessimistic does not apply")),
         (Workload::YcsbA, "--keys-per-txn 5", Some("--keys-per-txn does not apply to ycsb-a")),
         (Workload::RawPut, "--two-phase", Some("--two-phase does not apply to raw-put")),
@@ -153,10 +141,8 @@ fn closed_loop_caps_connections_at_client_count() {
 
 #[test]
 fn rate_option_selects_open_loop() {
-    let plan = load("raw-get --clients 8").plan(Duration::ZERO);
-    assert_eq!(plan.pace, Pace::Closed { in_flight: 8 });
-    let plan = load("raw-get --rate 100 --arrivals constant --seed 9").plan(Duration::ZERO);
+    assert_eq!(load("raw-get --clients 8").pace(), Pace::Closed { in_flight: 8 });
     let expected =
         Pace::Open { rate: 100.0, arrivals: Arrivals::Constant, outstanding_max: 4096, seed: 9 };
-    assert_eq!(plan.pace, expected);
+    assert_eq!(load("raw-get --rate 100 --arrivals constant --seed 9").pace(), expected);
 }
