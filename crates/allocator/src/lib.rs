@@ -3,22 +3,18 @@
 //! A binary installs the allocator by linking this crate. The `tinykv` library does not link it, so
 //! an application that embeds the library keeps its own allocator.
 
-#[cfg(feature = "jemalloc")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 // With glibc, linking mimalloc replaces `malloc`. That entry point takes a third of the instructions
 // of the aligned one, which `MiMalloc` always calls.
-#[cfg(all(feature = "mimalloc", not(feature = "jemalloc"), target_env = "gnu"))]
+#[cfg(all(feature = "mimalloc", target_env = "gnu"))]
 use mimalloc as _;
 
-#[cfg(all(feature = "mimalloc", not(feature = "jemalloc"), not(target_env = "gnu")))]
+#[cfg(all(feature = "mimalloc", not(target_env = "gnu")))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Notifies the allocator that memory pressure has started or ended. Under pressure, freed memory
 /// is returned to the OS immediately, which costs CPU time.
-#[cfg(all(feature = "mimalloc", not(feature = "jemalloc")))]
+#[cfg(feature = "mimalloc")]
 pub fn set_memory_pressure(under_pressure: bool) {
     use std::ffi::{c_int, c_long};
 
@@ -42,5 +38,5 @@ pub fn set_memory_pressure(under_pressure: bool) {
 }
 
 /// Does nothing, because only mimalloc reacts to memory pressure.
-#[cfg(any(feature = "jemalloc", not(feature = "mimalloc")))]
+#[cfg(not(feature = "mimalloc"))]
 pub fn set_memory_pressure(_: bool) {}

@@ -25,28 +25,24 @@ use runtime::{
 use types::{
     ApiMode, ClusterId, StoreId,
     codec::{self, DecodeError, Reader, Writer},
-    sync::Mutex,
 };
 
-use crate::{Error, Format, Kind, Result};
+use crate::{Error, Kind, Result};
 
-/// The newest data directory format version that this binary supports.
-///
-/// - 1: a store has no Raft log and syncs its engine on every write.
-/// - 2: each region has a Raft log. Nothing else differs.
-/// - 3: the default engine has its own manifest instead of fjall's. Only stores with that engine
-///   use this version, and only from feature level 4 ([`DataDir::raise_format`]).
-/// - 4: a store's engine may have compressed SSTs. Stores use this version from feature level 6.
-/// - 5: the directory is encrypted. Stores and schedulers use this version once they have a key.
+/// The newest data directory format version that this binary supports. A scheduler member's
+/// directory has version 2, a store's has version 4, and an encrypted one has version 5.
 pub const FORMAT_VERSION: u32 = 5;
 
 /// The format version of an encrypted directory.
 const ENCRYPTED_FORMAT: u32 = 5;
 
-/// The format version of a new directory. Earlier releases can open it.
-const ROLLBACK_FORMAT: u32 = 2;
+/// The format version of a store's directory. The crate `migrate` raises a lower one.
+pub const STORE_FORMAT: u32 = 4;
 
-/// The oldest data directory format version that this binary can upgrade from.
+/// The format version of a scheduler member's directory.
+const SCHEDULER_FORMAT: u32 = 2;
+
+/// The first format version.
 const OLDEST_FORMAT: u32 = 1;
 
 const FORMAT_FILE: &str = "FORMAT";
@@ -66,13 +62,14 @@ const NO_ENGINE: u8 = 0xFF;
 
 /// The file names that a directory without a `FORMAT` file may contain and still count as empty. An
 /// interrupted initialization may have left these files, and the file system creates `lost+found`.
-const LEFTOVER_NAMES: [&str; 13] = [
+const LEFTOVER_NAMES: [&str; 14] = [
     LOCK_FILE,
     "KEYS",
     "KEYS.tmp",
     "KEYS-",
     "FORMAT.tmp",
     "engine",
+    "engine.converted",
     "raft",
     "snapshots",
     "LOG-",
@@ -135,10 +132,7 @@ pub struct Expected {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A store.
-    Store {
-        /// The configured engine, or `None` to use the engine that the directory was created with.
-        engine: Option<Kind>,
-    },
+    Store,
     /// A scheduler member.
     Scheduler,
 }
@@ -148,9 +142,8 @@ impl Expected {
     /// `None` if the identities match.
     fn describe_mismatch(&self, found: &Identity) -> Option<String> {
         match (self.role, found.owner) {
-            (Role::Store { .. }, Owner::Store { .. })
-            | (Role::Scheduler, Owner::Scheduler { .. }) => {}
-            (Role::Store { .. }, Owner::Scheduler { .. }) => {
+            (Role::Store, Owner::Store { .. }) | (Role::Scheduler, Owner::Scheduler { .. }) => {}
+            (Role::Store, Owner::Scheduler { .. }) => {
                 return Some(
                     "belongs to a scheduler, not to a store: choose another directory".into(),
                 );
@@ -160,16 +153,6 @@ impl Expected {
                     "belongs to a store, not to a scheduler: choose another directory".into(),
                 );
             }
-        }
-
-        if let Role::Store { engine: Some(expected) } = self.role
-            && let Owner::Store { engine, .. } = found.owner
-            && engine != expected
-        {
-            return Some(format!(
-                "was created with engine {engine}, not {expected}: set storage.engine = \
-                 \"{engine}\", or choose an empty directory"
-            ));
         }
 
         if let Some(expected) = self.cluster_id
@@ -209,8 +192,7 @@ pub struct LockedDir {
     lock: FileLock,
     found: Option<(u32, Identity)>,
     masters: MasterKeys,
-    /// The format version that the directory needs at least.
-    version_min: u32,
+    is_encrypted: bool,
 }
 
 impl LockedDir {
@@ -251,18 +233,11 @@ impl LockedDir {
         sync_dirs(&*fs, path, found.is_none()).map_err(|error| io_error("sync", path, error))?;
 
         let masters = masters.clone();
-        Ok(LockedDir {
-            fs,
-            path: path.to_owned(),
-            lock,
-            found,
-            masters,
-            version_min: ROLLBACK_FORMAT,
-        })
+        Ok(LockedDir { fs, path: path.to_owned(), lock, found, masters, is_encrypted: false })
     }
 
     /// Opens the directory's data keys. A new master key enables encryption or starts a rotation (see
-    /// [`DirKeys::open`]). Earlier releases reject the directory from then on.
+    /// [`DirKeys::open`]).
     ///
     /// # Errors
     /// Returns `Io` or `DiskFull` if the files cannot be written. The call can then be repeated.
@@ -273,7 +248,7 @@ impl LockedDir {
             return Ok(keys);
         }
 
-        self.version_min = ENCRYPTED_FORMAT;
+        self.is_encrypted = true;
         if let Some((version, identity)) = &mut self.found
             && *version < ENCRYPTED_FORMAT
         {
@@ -309,37 +284,63 @@ impl LockedDir {
                 path: self.path,
             });
         }
-        write_format(&*self.fs, &self.path, self.version_min, &identity)?;
-        Ok(DataDir {
-            path: self.path,
-            identity,
-            version: Mutex::new(self.version_min),
-            _lock: self.lock,
-        })
+
+        let version = match identity.owner {
+            _ if self.is_encrypted => ENCRYPTED_FORMAT,
+            Owner::Store { .. } => STORE_FORMAT,
+            Owner::Scheduler { .. } => SCHEDULER_FORMAT,
+        };
+        write_format(&*self.fs, &self.path, version, &identity)?;
+        Ok(DataDir { path: self.path, identity, version, _lock: self.lock })
     }
 
-    /// Validates `FORMAT` against `expected`, then upgrades format 1 to format 2. The
-    /// upgrade only has to rewrite `FORMAT`.
+    /// Validates `FORMAT` against `expected`, if the file exists.
     ///
     /// # Errors
-    /// Returns `Mismatch` if `FORMAT` is missing or does not match, and `Io` on an I/O error.
+    /// Returns `Mismatch`, with a remedy in its message, if the identity does not match.
+    pub fn check(&self, expected: &Expected) -> Result<()> {
+        let mismatch = self.found.and_then(|(_, identity)| expected.describe_mismatch(&identity));
+        mismatch.map_or(Ok(()), |detail| Err(Error::Mismatch { path: self.path.clone(), detail }))
+    }
+
+    /// Returns the format version and the identity, unless the directory is new.
+    pub fn format(&self) -> Option<(u32, Identity)> {
+        self.found
+    }
+
+    /// Durably records that a store's directory has been migrated to the LSM engine, and to at least
+    /// `version`. Does nothing without a store's `FORMAT` file.
+    ///
+    /// # Errors
+    /// Returns `Io` or `DiskFull` if `FORMAT` cannot be written.
+    pub fn raise_format(&mut self, version: u32) -> Result<()> {
+        let Some((found, identity)) = self.found else { return Ok(()) };
+        let Owner::Store { id, .. } = identity.owner else { return Ok(()) };
+
+        let version = version.max(found);
+        let identity = Identity { owner: Owner::Store { id, engine: Kind::Lsm }, ..identity };
+        if self.found != Some((version, identity)) {
+            write_format(&*self.fs, &self.path, version, &identity)?;
+            self.found = Some((version, identity));
+        }
+        Ok(())
+    }
+
+    /// Validates `FORMAT` against `expected`.
+    ///
+    /// # Errors
+    /// Returns `Mismatch` if `FORMAT` is missing or does not match, or if the directory has not been
+    /// migrated.
     pub fn open(self, expected: &Expected) -> Result<DataDir> {
         let mismatch = |detail: String| Error::Mismatch { path: self.path.clone(), detail };
         let Some((version, identity)) = self.found else {
             return Err(mismatch("is not a data directory: it has no FORMAT file".into()));
         };
-        if let Some(detail) = expected.describe_mismatch(&identity) {
-            return Err(mismatch(detail));
+        self.check(expected)?;
+        if expected.role == Role::Store && version < STORE_FORMAT {
+            return Err(mismatch(format!("has format version {version}, and needs a migration")));
         }
-        if version < ROLLBACK_FORMAT {
-            write_format(&*self.fs, &self.path, ROLLBACK_FORMAT, &identity)?;
-        }
-        Ok(DataDir {
-            path: self.path,
-            identity,
-            version: Mutex::new(version.max(ROLLBACK_FORMAT)),
-            _lock: self.lock,
-        })
+        Ok(DataDir { path: self.path, identity, version, _lock: self.lock })
     }
 }
 
@@ -358,7 +359,8 @@ pub fn read_identity(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
     Ok(read_format(fs, path)?.map(|(_, identity)| identity))
 }
 
-fn read_format(fs: &dyn Fs, path: &Path) -> Result<Option<(u32, Identity)>> {
+/// Like [`read_identity`], and also returns the format version.
+pub fn read_format(fs: &dyn Fs, path: &Path) -> Result<Option<(u32, Identity)>> {
     let format_path = path.join(FORMAT_FILE);
     let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
     bytes.map(|bytes| decode(&bytes, &format_path)).transpose()
@@ -387,7 +389,7 @@ pub fn master_key_of(fs: &dyn Fs, path: &Path, masters: &MasterKeys) -> Result<M
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
-    version: Mutex<u32>,
+    version: u32,
     _lock: FileLock,
 }
 
@@ -418,28 +420,8 @@ impl DataDir {
     /// Returns `Io` if `FORMAT` cannot be written.
     pub fn set_api_mode(&mut self, fs: &dyn Fs, api_mode: ApiMode) -> Result<()> {
         let identity = Identity { api_mode, ..self.identity };
-        write_format(fs, &self.path, *self.version.lock(), &identity)?;
+        write_format(fs, &self.path, self.version, &identity)?;
         self.identity = identity;
-        Ok(())
-    }
-
-    /// Durably raises the version in `FORMAT`, so that the store's engine may start to write
-    /// `format`. Never lowers the version.
-    ///
-    /// # Errors
-    /// Returns `Io` if `FORMAT` cannot be written.
-    pub fn raise_format(&self, fs: &dyn Fs, format: Format) -> Result<()> {
-        let required = match (format, self.identity.owner) {
-            (Format::Compressed, _) => 4,
-            (Format::Slices, Owner::Store { engine: Kind::Lsm, .. }) => 3,
-            (Format::Slices | Format::Fjall, _) => ROLLBACK_FORMAT,
-        };
-
-        let mut version = self.version.lock();
-        if *version < required {
-            write_format(fs, &self.path, required, &self.identity)?;
-            *version = required;
-        }
         Ok(())
     }
 }
@@ -599,8 +581,7 @@ mod tests {
         api_mode: ApiMode::V1,
         owner: Owner::Scheduler { id: 1 },
     };
-    const ANY_STORE: Expected =
-        Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
+    const ANY_STORE: Expected = Expected { role: Role::Store, cluster_id: None, api_mode: None };
     const ANY_SCHEDULER: Expected =
         Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
 
@@ -633,7 +614,7 @@ mod tests {
             &[0x44, 0x8f, 0xd0, 0x25], // CRC32C
             &[1],                      // record version
             &[0, 0, 0, 1],             // format version
-            &[1, 1],                   // owner kind (store), engine (fjall)
+            &[1, 1],                   // owner kind (store), engine (lsm)
             &[1, 2, 3, 4, 5, 6, 7, 8], // cluster ID
             &[0, 0, 0, 0, 0, 0, 0, 4], // store ID
             &[2],                      // API V2
@@ -659,7 +640,7 @@ mod tests {
         assert_eq!((created.identity(), created.path()), (&STORE, dir()));
         drop(created);
         let exact = Expected {
-            role: Role::Store { engine: Some(Kind::Lsm) },
+            role: Role::Store,
             cluster_id: Some(STORE.cluster_id),
             api_mode: Some(ApiMode::V2),
         };
@@ -679,10 +660,6 @@ mod tests {
         let rejected = |expected| message(open(&fs, &expected));
         let cases = [
             (ANY_SCHEDULER, "belongs to a store, not to a scheduler"),
-            (
-                Expected { role: Role::Store { engine: Some(Kind::RocksDb) }, ..ANY_STORE },
-                "was created with engine lsm, not rocksdb: set storage.engine = \"lsm\"",
-            ),
             (Expected { api_mode: Some(ApiMode::V1), ..ANY_STORE }, "set storage.api = \"v2\""),
             (
                 Expected { cluster_id: Some(ClusterId(5)), ..ANY_STORE },
@@ -764,56 +741,27 @@ mod tests {
     }
 
     #[test]
-    fn older_format_is_upgraded_only_after_validation() {
+    fn new_directory_has_the_version_of_its_role() {
+        for (identity, version) in [(STORE, 4), (SCHEDULER, 2)] {
+            let (_, fs) = sim();
+            create(&fs, identity).unwrap();
+            assert_eq!(read_format(&*fs, dir()).unwrap(), Some((version, identity)));
+        }
+    }
+
+    #[test]
+    fn store_opens_only_after_its_version_is_raised() {
         let (_, fs) = sim();
         drop(create(&fs, STORE).unwrap());
-        let older = encode(1, &STORE);
-        fs.replace(&dir().join(FORMAT_FILE), &older).unwrap();
-        let format = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
-        open(&fs, &ANY_SCHEDULER).unwrap_err();
-        assert_eq!(format(), older);
-        assert_eq!(open(&fs, &ANY_STORE).unwrap().identity(), &STORE);
-        assert_eq!(format(), encode(2, &STORE));
-    }
+        let owner = Owner::Store { id: StoreId(4), engine: Kind::RocksDb };
+        write_format(&*fs, dir(), 2, &Identity { owner, ..STORE }).unwrap();
+        assert!(message(open(&fs, &ANY_STORE)).ends_with("version 2, and needs a migration"));
 
-    #[test]
-    fn version_follows_engine_format_and_never_decreases() {
-        let formats = [Format::Fjall, Format::Slices, Format::Compressed, Format::Slices];
-        for (engine, versions) in [(Kind::Lsm, [2, 3, 4, 4]), (Kind::RocksDb, [2, 2, 4, 4])] {
-            let identity = Identity { owner: Owner::Store { id: StoreId(4), engine }, ..STORE };
-            let (_, fs) = sim();
-            let stored = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
-            let created = create(&fs, identity).unwrap();
-            for (format, version) in formats.into_iter().zip(versions) {
-                created.raise_format(&*fs, format).unwrap();
-                assert_eq!(stored(), encode(version, &identity));
-            }
-
-            drop(created);
-            open(&fs, &ANY_STORE).unwrap();
-            assert_eq!(stored(), encode(4, &identity));
+        for (version, stored) in [(3, 3), (4, 4), (3, 4)] {
+            LockedDir::lock(Arc::clone(&fs), dir()).unwrap().raise_format(version).unwrap();
+            assert_eq!(read_format(&*fs, dir()).unwrap(), Some((stored, STORE)));
         }
-    }
-
-    #[test]
-    fn interrupted_upgrade_can_be_retried() {
-        for operations in 0.. {
-            let (sim, fs) = sim();
-            sim.cut_power_after(operations);
-            let Ok(created) = create(&fs, STORE) else { continue };
-            let is_upgraded = created.raise_format(&*fs, Format::Compressed).is_ok();
-
-            for seed in 0..20 {
-                let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-                let reopened = open(&fs, &ANY_STORE).unwrap();
-                assert!(!is_upgraded || *reopened.version.lock() == 4);
-                reopened.raise_format(&*fs, Format::Compressed).unwrap();
-                assert_eq!(fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap(), encode(4, &STORE));
-            }
-            if is_upgraded {
-                break;
-            }
-        }
+        open(&fs, &ANY_STORE).unwrap();
     }
 
     #[test]

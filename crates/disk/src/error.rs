@@ -8,7 +8,7 @@ use std::{
 
 use types::{Code, ErrorClass, codec::DecodeError};
 
-use crate::{KEY_BYTES_MAX, Kind};
+use crate::KEY_BYTES_MAX;
 
 /// The result of a call to local storage.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -52,11 +52,11 @@ pub enum Error {
         /// The data directory.
         path: PathBuf,
     },
-    /// The disk has too little free space to migrate a directory from an earlier release. The data
-    /// is unchanged.
+    /// The disk has too little free space to migrate a directory from an earlier release. This
+    /// attempt has changed nothing.
     #[error(
         "cannot migrate {}: the migration needs {} MiB of free disk space, but only {} MiB are \
-         free; free some space, or start the previous version again",
+         free; free some space, and start again",
         path.display(), needed.div_ceil(1 << 20), available >> 20
     )]
     NoSpaceToMigrate {
@@ -99,13 +99,13 @@ pub enum Error {
         /// A description of the unsupported data.
         detail: String,
     },
-    /// The data directory belongs to a different engine, cluster, store or API mode than the
+    /// The data directory belongs to a different role, cluster, store or API mode than the
     /// configured one.
     #[error("{} {detail}", path.display())]
     Mismatch {
         /// The data directory.
         path: PathBuf,
-        /// A description of the mismatch, such as "was created with engine rocksdb, not fjall".
+        /// A description of the mismatch, such as "belongs to a scheduler, not to a store".
         detail: String,
     },
     /// The encryption key is wrong or missing, or a file has been manipulated.
@@ -137,15 +137,6 @@ pub enum Error {
         thread: &'static str,
         /// The panic message.
         message: String,
-    },
-    /// The requested engine was not compiled into this binary.
-    #[error(
-        "engine {kind} is not part of this build: build with --features {kind}, or choose another \
-         engine"
-    )]
-    NotBuilt {
-        /// The requested engine.
-        kind: Kind,
     },
 }
 
@@ -209,8 +200,7 @@ impl Error {
             | Error::NewerFormat { .. }
             | Error::Newer { .. }
             | Error::Mismatch { .. }
-            | Error::Undecryptable { .. }
-            | Error::NotBuilt { .. } => ErrorClass::Fatal,
+            | Error::Undecryptable { .. } => ErrorClass::Fatal,
         }
     }
 
@@ -228,7 +218,6 @@ impl Error {
             Error::Undecryptable { .. } => Code::EncryptionKey,
             Error::KeyLength { .. } => Code::KeyTooLarge,
             Error::Interrupted | Error::NotInMemory => Code::ServerIsBusy,
-            Error::NotBuilt { .. } => Code::InvalidSetting,
         }
     }
 }

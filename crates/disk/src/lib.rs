@@ -13,5 +13,5 @@ mod poison;
 pub mod sync_mark;
 
 pub use error::{Error, Result, is_disk_full};
-pub use format::{Format, KEY_BYTES_MAX, Kind};
+pub use format::{KEY_BYTES_MAX, Kind};
 pub use poison::Poison;

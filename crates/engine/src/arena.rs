@@ -22,7 +22,6 @@ impl Arena {
     }
 
     /// Like [`owned`](crate::batch::owned). A larger string could waste much of a chunk.
-    #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     #[inline]
     pub(crate) fn owned(&mut self, bytes: &Bytes) -> Bytes {
         if bytes.len() > CHUNK_BYTES / 16 { crate::batch::owned(bytes) } else { self.copy(bytes) }

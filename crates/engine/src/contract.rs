@@ -20,8 +20,6 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-#[cfg(feature = "fjall")]
-pub use crate::fjall::OldRelease;
 use crate::{ColumnFamily, Engine, Iter, Snapshot, WriteBatch};
 
 /// An engine under test.

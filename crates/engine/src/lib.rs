@@ -1,10 +1,9 @@
 //! The local storage engine: ordered key-value maps with atomic write batches, snapshots and
 //! explicit fsync.
 //!
-//! The [`Engine`] trait has three implementations. The memory engine serves tests and simulation,
-//! and models what a crash can lose. The default on-disk engine is an LSM tree in Rust
-//! (`lsm.rs`). RocksDB requires the `rocksdb` Cargo feature. The test suite in `contract/` checks
-//! all three against the contract below.
+//! The [`Engine`] trait has two implementations. The memory engine serves tests and simulation, and
+//! models what a crash can lose. The on-disk engine is an LSM tree (`lsm.rs`). The test suite in
+//! `contract/` checks both against the contract below.
 //!
 //! # The contract
 //!
@@ -24,13 +23,13 @@
 //! 5. **Iterator errors.** An iterator returns I/O errors to the caller. It never treats an error
 //!    as the end of the range.
 //! 6. **Range deletion** is ordered with respect to earlier and later writes, and is idempotent.
-//!    The on-disk engines write one record, whatever the size of the range. The memory engine
+//!    The LSM engine writes one record, whatever the size of the range. The memory engine
 //!    splits it into several batches, so callers must not rely on it being atomic.
 //! 7. **Bulk loading** is not atomic either. After a crash, any subset of the loaded pairs may be
 //!    present. If any loaded pair survives, all writes made before the load survive too.
 //! 8. **Corrupt user data** fails the reads that need it, and never causes a wrong result. The
-//!    default engine keeps working (see [`Engine::corrupt_ranges`]). RocksDB is poisoned.
-//! 9. **A full disk** makes the default engine's writes and syncs wait. RocksDB is poisoned.
+//!    engine keeps working (see [`Engine::corrupt_ranges`]).
+//! 9. **A full disk** makes writes and syncs wait.
 //! 10. **Waiting.** Inside [`runtime::blocking::in_memory`], a read or a range deletion that needs
 //!     user data from disk fails with [`Error::NotInMemory`]. Reads of metadata never fail that way.
 //!
@@ -41,49 +40,35 @@ mod batch;
 mod cf_trees;
 #[cfg(feature = "testing")]
 pub mod contract;
-#[cfg(feature = "fjall")]
-mod fjall;
 mod load;
-#[cfg(feature = "fjall")]
 mod lsm;
-#[cfg(feature = "fjall")]
 mod manual;
 pub mod memory;
 mod metered;
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod middle;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod newest;
 mod open;
-#[cfg_attr(not(feature = "fjall"), expect(dead_code, reason = "only the default engine is paced"))]
 mod pacer;
 mod prefetch;
-#[cfg(feature = "rocksdb")]
-pub mod rocksdb;
-// The tests of the WAL repair need no RocksDB, so they also run without it.
-#[cfg(all(test, not(feature = "rocksdb")))]
-mod rocksdb {
-    mod wal;
-}
 mod row_cache;
 mod tree;
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod write_buffer;
 
 pub use batch::{Op, WriteBatch};
-pub use disk::{Error, Format, KEY_BYTES_MAX, Kind, Poison, Result, data_dir, is_disk_full};
+pub use disk::{Error, KEY_BYTES_MAX, Kind, Poison, Result, data_dir, is_disk_full};
 pub use load::Pairs;
-#[cfg(all(fuzzing, feature = "fjall"))]
+#[cfg(fuzzing)]
 pub use lsm::fuzz_sst;
-#[cfg(feature = "fjall")]
+pub use lsm::offline;
 pub use manual::{ManualEngine, Work};
 pub use memory::MemoryEngine;
 pub use metered::Meter;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use newest::{past_versions, versioned};
-pub use open::{Compression, Options, finalize_upgrade, open, open_on};
+pub use open::{Compression, Options, open, open_on};
 pub use pacer::{IoStatistics, Pacer};
 pub use prefetch::{PREFETCH_LOOKUPS, prefetch, prefetching, should_prefetch, touch_range};
 use types::{Bytes, Cf, KeyRange};
@@ -97,11 +82,10 @@ pub const VERSION_BYTES: usize = 8;
 /// The maximum number of tombstones that a bounded iterator ([`Snapshot::iter_bounded`]) skips in
 /// one seek or step. Skipping this many tombstones takes about as long as reading a hundred
 /// key-value pairs from SSTs.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 const TOMBSTONES_MAX: usize = 1024;
 
 /// A range with at most this many keys and bytes is deleted key by key. A range deletion would
-/// make the row cache check its rows, and add a slice or a range tombstone to the backing engine.
+/// make the row cache check its rows, and add a slice to the backing engine.
 const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
 const SMALL_RANGE_BYTES: usize = 1 << 20;
 
@@ -124,7 +108,6 @@ fn missing_stage(path: PathBuf) -> Error {
 }
 
 /// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
     match read {
         Err(Error::CorruptData { .. }) => Ok(fallback),
@@ -133,7 +116,7 @@ fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
 }
 
 /// Returns whether a read of `cf` may wait for the disk. Any thread may read metadata, which the
-/// default engine keeps in memory.
+/// LSM engine keeps in memory.
 #[inline]
 fn may_wait(cf: ColumnFamily) -> bool {
     cf == ColumnFamily::Meta || runtime::blocking::may_wait()
@@ -204,7 +187,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     }
 
     /// Returns how fast the caller should write, so that no write has to wait. This does no I/O.
-    /// Only the default engine sets a limit.
+    /// Only the LSM engine sets a limit.
     fn write_rate(&self) -> WriteRate {
         self.inner().map_or_else(WriteRate::default, |inner| inner.write_rate())
     }
@@ -262,8 +245,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     }
 
     /// Starts to write SSTs that stay invisible until [`Engine::ingest`]. `name` must be a file name
-    /// without a dot. Returns `None` if the engine or its current format has no staging, in which
-    /// case the caller must use [`Engine::load`].
+    /// without a dot. Returns `None` if the engine has no staging, in which case the caller
+    /// must use [`Engine::load`].
     fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
         self.inner().map_or(Ok(None), |inner| inner.stage(name))
     }
@@ -314,7 +297,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     }
 
     /// Runs the compactions that an idle engine would run, and starts no step after `time_limit`.
-    /// Only the default engine does anything.
+    /// Only the LSM engine does anything.
     fn finish_compactions(&self, time_limit: Duration) -> Result<()> {
         self.inner().map_or(Ok(()), |inner| inner.finish_compactions(time_limit))
     }
@@ -335,7 +318,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// range has fewer than two keys. The result is always greater than the first key in the range.
     fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
 
-    /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
+    /// Returns the free disk space in bytes that the engine needs to flush its write buffer and run
     /// its largest pending compaction. Writers must leave this much space free. With less,
     /// compactions stall, and the engine cannot reclaim the space of deleted data.
     fn headroom(&self) -> u64 {
@@ -346,11 +329,6 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// [`Engine::sync`].
     fn has_space_to_flush(&self) -> bool {
         self.inner().is_none_or(|inner| inner.has_space_to_flush())
-    }
-
-    /// Returns true if running out of disk space does not poison the engine.
-    fn survives_full_disk(&self) -> bool {
-        self.inner().is_some_and(|inner| inner.survives_full_disk())
     }
 
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
@@ -378,7 +356,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
         }
     }
 
-    /// Returns the pacer of the engine's disk I/O. Only the default engine has one.
+    /// Returns the pacer of the engine's disk I/O. Only the LSM engine has one.
     fn pacer(&self) -> Option<&Arc<Pacer>> {
         self.inner()?.pacer()
     }
@@ -386,12 +364,6 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Returns a function that lends memory to the block cache, if its size can change.
     fn block_cache_loan(&self) -> Option<CacheLoan> {
         None
-    }
-
-    /// Switches to a newer on-disk format, which earlier releases cannot read. Does nothing if the
-    /// engine already uses `format` or a newer one.
-    fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        self.inner().map_or(Ok(()), |inner| inner.finalize_upgrade(format))
     }
 
     /// Returns the engine's counters and current sizes.
@@ -631,23 +603,21 @@ pub struct Statistics {
     pub batch_bytes: u64,
     /// The number of [`Engine::sync`] calls that completed successfully.
     pub syncs: u64,
-    /// The total size of the engine's files, including the WAL.
+    /// The total size of the engine's SSTs.
     pub disk_bytes: u64,
     /// The size of the SSTs that do not have the newest encryption key, including replaced ones.
     pub stale_key_bytes: u64,
-    /// The size of the WAL files. The default engine has none.
-    pub wal_bytes: u64,
-    /// The size of the memtables.
+    /// The size of the write buffer.
     pub memory_bytes: u64,
     /// The memory used by the block cache, the row cache, and SST indexes and filters.
     pub cache_bytes: u64,
-    /// Lookups of data blocks. Only the default engine reports them.
+    /// Lookups of data blocks. Only the LSM engine reports them.
     pub block_cache: CacheStatistics,
-    /// Lookups of SST indexes and Bloom filters. Only the default engine reports them.
+    /// Lookups of SST indexes and Bloom filters. Only the LSM engine reports them.
     pub index_cache: CacheStatistics,
     /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,
-    /// The SSTs of each column family, indexed by `ColumnFamily as usize`. Only the default engine
+    /// The SSTs of each column family, indexed by `ColumnFamily as usize`. Only the LSM engine
     /// reports them.
     pub tables: Option<PerCf<TableStatistics>>,
 }
@@ -664,8 +634,6 @@ pub struct TableStatistics {
     pub file_bytes: u64,
     /// The uncompressed size of the keys and values in all SSTs.
     pub data_bytes: u64,
-    /// The number of SSTs in the format of earlier releases.
-    pub legacy_ssts: u64,
     /// The number of SSTs that do not have the newest encryption key.
     pub stale_key_ssts: u64,
     /// The uncompressed size of the data that compactions have yet to move to the bottom run.

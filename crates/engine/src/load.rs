@@ -1,4 +1,4 @@
-//! Bulk loading. On-disk engines ingest a large load as SSTs. Other loads are written in ordinary
+//! Bulk loading. The LSM engine ingests a large load as SSTs. Other loads are written in ordinary
 //! batches.
 
 use types::{Bytes, limits};
@@ -10,7 +10,6 @@ pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 
 /// A load of fewer than this many bytes is not ingested. Ingestion forces a flush, and many small
 /// SSTs would slow down reads.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) const INGEST_BYTES_MIN: usize = 2 << 20;
 
 /// Writes pairs in batches of bounded size.
@@ -30,7 +29,6 @@ pub(crate) fn write<E: Engine + ?Sized>(
 }
 
 /// Passes all pairs to `ingest` if they reach `bytes_min`, and writes them in a batch otherwise.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) fn write_or_ingest(
     engine: &dyn Engine,
     cf: ColumnFamily,

@@ -1,4 +1,4 @@
-//! The default on-disk engine: an LSM tree without a WAL or a memtable of its own.
+//! The on-disk engine: an LSM tree without a WAL or a memtable of its own.
 //!
 //! The Raft log is the WAL, and the write buffer (`write_buffer.rs`) is the memtable. Each batch
 //! that the write buffer drains is written to new SSTs, and is durable when the write returns.
@@ -8,7 +8,7 @@
 //! bulk loads and compactions all work by committing a new version (`commit.rs`). `planner.rs`
 //! decides what to compact, and `compactor.rs` runs the compactions.
 //!
-//! All I/O goes through [`runtime::Fs`], except for the files of earlier releases (`legacy.rs`).
+//! All I/O goes through [`runtime::Fs`].
 
 mod caches;
 mod commit;
@@ -17,10 +17,10 @@ mod damage;
 mod files;
 mod garbage;
 mod invariants;
-mod legacy;
 mod manifest;
 mod merge;
 mod metadata;
+pub mod offline;
 mod planner;
 mod rate;
 mod run;
@@ -52,6 +52,7 @@ use lsm_tree::ValueType;
 use runtime::fs::FileLock;
 use types::{Bytes, KeyRange};
 
+pub(crate) use self::sst::Miss;
 #[cfg(fuzzing)]
 pub use self::sst::fuzz::fuzz_sst;
 use self::{
@@ -68,15 +69,9 @@ use self::{
     table::Entry,
     writer::{Output, write_tables},
 };
-pub(crate) use self::{
-    legacy::convert_error,
-    manifest::{CfManifest, Manifest},
-    sst::Miss,
-    table::TableRecord,
-};
 use crate::{
-    ColumnFamily, Engine, Error, Format, Listener, Op, Options, Pairs, PerCf, Poison, Progress,
-    Result, Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch, WriteRate,
+    ColumnFamily, Engine, Error, Listener, Op, Options, Pairs, PerCf, Poison, Progress, Result,
+    Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch, WriteRate,
     middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
     open::Environment,
     write_buffer::CHANGE_OVERHEAD,
@@ -85,7 +80,7 @@ use crate::{
 /// The runs of all column families at one point in time.
 type Version = PerCf<Runs>;
 
-/// The on-disk part of the default engine. It must be used behind a write buffer, because it only
+/// The on-disk part of the LSM engine. It must be used behind a write buffer, because it only
 /// accepts batches in the order in which a write buffer drains them.
 pub(crate) struct Lsm {
     core: Arc<Core>,
@@ -118,11 +113,6 @@ impl Core {
         self.current.load_full()
     }
 
-    /// Returns true if the manifest can record slices that cover only part of an SST.
-    fn has_slices(&self) -> bool {
-        self.files.format() >= Format::Slices
-    }
-
     fn damage(&self) -> &Damage {
         &self.files.caches.damage
     }
@@ -132,12 +122,10 @@ impl Core {
         self.poison.check()?;
         operation().map_err(|error| match error {
             Error::DiskFull { .. } | Error::NotInMemory | Error::Interrupted => error,
-            Error::CorruptData { .. } if self.has_slices() => {
+            Error::CorruptData { .. } => {
                 self.compactor.notify();
                 error
             }
-            // Without slices, the engine cannot replace or avoid a part of an SST.
-            Error::CorruptData { path, detail } => self.poison.set(Error::Corrupt { path, detail }),
             error => self.poison.set(error),
         })
     }
@@ -179,11 +167,7 @@ impl Core {
 
     /// Writes and commits a sorted batch. `on_progress` receives the size of each written pair.
     fn commit_batch(&self, batch: WriteBatch, on_progress: &mut dyn FnMut(u64)) -> Result<()> {
-        // Range deletions get the lower sequence number, so that they do not hide the batch's point
-        // writes.
-        let deletion_seqno = self.files.next_number();
-        self.files
-            .with_sequence(|seqno| self.write_batch(batch, deletion_seqno, seqno, on_progress))
+        self.files.with_sequence(|seqno| self.write_batch(batch, seqno, on_progress))
     }
 
     /// Returns the size at which a flush starts another SST. An SST keeps its disk space until the
@@ -198,7 +182,6 @@ impl Core {
     fn write_batch(
         &self,
         batch: WriteBatch,
-        deletion_seqno: u64,
         seqno: u64,
         on_progress: &mut dyn FnMut(u64),
     ) -> Result<()> {
@@ -231,7 +214,9 @@ impl Core {
             for (cf, deleted, slices) in changes {
                 let runs = &mut version[cf as usize];
                 let conflicts = &mut conflicts[cf as usize];
-                self.delete_ranges(cf, runs, &deleted, deletion_seqno)?;
+                for range in &deleted {
+                    runs.delete_range(range);
+                }
                 for ranges in conflicts.iter_mut() {
                     ranges.extend_from_slice(&deleted);
                 }
@@ -262,14 +247,14 @@ impl Core {
 }
 
 /// Returns the SST entry for a put. This engine orders entries by the age of their runs. `seqno`
-/// serves [`Snapshot::since`], and fjall after a rollback.
+/// serves [`Snapshot::since`].
 fn put_entry(key: Bytes, value: Bytes, seqno: u64) -> Entry {
     Entry::from_components(key, value, seqno, ValueType::Value)
 }
 
 impl Lsm {
     /// Opens the engine in `dir`, and starts its compaction threads. Creates the engine if it is
-    /// missing, and migrates it if fjall wrote it.
+    /// missing.
     pub(crate) fn open(env: &Environment, dir: &Path, options: &Options) -> Result<Lsm> {
         let core = Arc::new(Core::open(env, dir, options)?);
         let mut lsm = Lsm { core, compactors: Vec::new(), syncs: AtomicU64::new(0) };
@@ -364,9 +349,6 @@ impl Engine for Lsm {
 
     fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
         self.core.poison.check()?;
-        if self.core.files.format() < Format::Compressed {
-            return Ok(None);
-        }
         Ok(Some(Box::new(StageWriter::new(self.core.clone(), name)?)))
     }
 
@@ -382,11 +364,7 @@ impl Engine for Lsm {
         self.core.checked(|| self.core.unstage(name))
     }
 
-    /// Does nothing in rollback mode, where finding damage would only stop the store.
     fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
-        if !self.core.has_slices() {
-            return Ok(Scrubbed::NOTHING);
-        }
         self.core.checked(|| self.core.scrub(bytes_max))
     }
 
@@ -409,10 +387,6 @@ impl Engine for Lsm {
 
     fn finish_compactions(&self, time_limit: Duration) -> Result<()> {
         self.core.checked(|| self.core.finish_compactions(time_limit))
-    }
-
-    fn survives_full_disk(&self) -> bool {
-        true
     }
 
     /// Deletes the replaced SSTs that no snapshot reads. There is no memtable to flush.
@@ -462,10 +436,6 @@ impl Engine for Lsm {
 
     fn on_compaction(&self, listener: Listener) {
         self.core.compactor.listener.get_or_init(|| listener);
-    }
-
-    fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        self.core.checked(|| self.core.finalize_upgrade(format))
     }
 
     fn statistics(&self) -> Statistics {

@@ -1,12 +1,10 @@
-//! The default engine without threads, for deterministic simulation.
+//! The LSM engine without threads, for deterministic simulation.
 
 use std::{path::Path, sync::Arc};
 
 use runtime::{Clock, Fs};
 
-use crate::{
-    Engine, Format, Options, Result, lsm::Lsm, open::Environment, write_buffer::WriteBuffer,
-};
+use crate::{Engine, Options, Result, lsm::Lsm, open::Environment, write_buffer::WriteBuffer};
 
 /// The write buffer and the LSM tree, with a caller that runs their background work in steps. A
 /// write that would stall runs that work itself. Dropping the engine does no I/O, like a kill.
@@ -33,16 +31,12 @@ pub enum Work {
 
 impl ManualEngine {
     /// Opens or creates an engine in `dir`.
-    ///
-    /// # Panics
-    /// Panics if `options` asks for a format whose files bypass `fs`.
     pub fn open(
         fs: Arc<dyn Fs>,
         clock: Arc<dyn Clock>,
         dir: &Path,
         options: &Options,
     ) -> Result<ManualEngine> {
-        assert!(options.format >= Format::Compressed, "older formats need the real file system");
         let env = Environment { fs, clock, has_threads: false };
         let lsm = Arc::new(Lsm::open(&env, dir, options)?);
         let buffer = WriteBuffer::new(

@@ -9,7 +9,6 @@ use std::cell::RefCell;
 use runtime::blocking::{self, OnDrop, is_probing};
 use types::KeyRange;
 
-#[cfg(feature = "fjall")]
 use crate::lsm::Miss;
 use crate::{ColumnFamily, Error, Result, SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot};
 
@@ -22,17 +21,6 @@ const ROUNDS_MAX: usize = 12;
 thread_local! {
     /// The blocks that the current probe has missed.
     static MISSES: RefCell<Vec<Miss>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Only the default engine reports the blocks that it misses.
-#[cfg(not(feature = "fjall"))]
-pub(crate) enum Miss {}
-
-#[cfg(not(feature = "fjall"))]
-impl Miss {
-    fn fetch_all(_: Vec<Miss>) -> Result<()> {
-        Ok(())
-    }
 }
 
 /// Returns true if the current read has needed the disk, so that [`prefetch`] is worth its CPU time.
@@ -105,7 +93,6 @@ fn probe(lookup: impl FnOnce(), misses: &mut Vec<Miss>) {
     blocking::probe(lookup);
 }
 
-#[cfg(feature = "fjall")]
 pub(crate) fn record(miss: Miss) {
     MISSES.with_borrow_mut(|misses| misses.push(miss));
 }

@@ -132,14 +132,13 @@ impl RowCache {
     }
 
     /// Lends the unused capacity to another cache. Scans add no rows, but profit from blocks.
-    #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     pub(crate) fn lending_to(self, loan: Option<CacheLoan>) -> RowCache {
         let loan = loan.filter(|_| !self.sets.is_empty()).inspect(|loan| loan(self.spare_bytes(0)));
         RowCache { loan, ..self }
     }
 
     /// Blocks all users of the cache until the result is dropped.
-    #[cfg(all(test, any(feature = "fjall", feature = "rocksdb")))]
+    #[cfg(test)]
     pub(crate) fn lock_all(&self) -> impl Sized {
         Vec::from_iter(self.sets.iter().map(lock))
     }

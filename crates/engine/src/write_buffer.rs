@@ -1,12 +1,11 @@
-//! An in-memory write buffer in front of an on-disk engine, which is called the backing engine.
+//! An in-memory write buffer in front of the LSM tree, which is called the backing engine.
 //!
 //! A store can replay everything since the last sync from its Raft log, so writes need no other
 //! WAL. They go to in-memory trees (`tree.rs`). Once enough writes have accumulated, the buffer is
 //! drained. A drain writes the net changes to the backing engine as one sorted batch that contains
 //! each key at most once, so overwritten and short-lived keys never reach the SSTs.
 //!
-//! The buffer is the default engine's only memtable, and a drain is that engine's flush. RocksDB
-//! applies a drained batch to its own WAL and memtables.
+//! The buffer is the LSM engine's only memtable, and a drain is that engine's flush.
 //!
 //! New writes go to a [`Layer`] on top of a snapshot of the backing engine. While that layer is
 //! being drained, writes go to a second layer on top of the first. Each drain is one atomic batch,
@@ -47,7 +46,7 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
+    ColumnFamily, Engine, Error, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
     SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, WriteRate,
     arena::Arena, batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache,
     tree::Tree,
@@ -275,7 +274,6 @@ impl WriteBuffer {
     }
 
     /// Runs the next task of the drain thread. Returns false if none is due.
-    #[cfg(feature = "fjall")]
     pub(crate) fn step(&self) -> Result<bool> {
         let task = self.core.next_task(&mut self.core.writer());
         self.core.run_task(task)?;
@@ -743,19 +741,13 @@ impl Engine for WriteBuffer {
     }
 
     fn headroom(&self) -> u64 {
-        // Count buffered data twice, because RocksDB writes it to its WAL and then to SSTs.
+        // Count buffered data twice, because a second layer can fill during the flush.
         let buffered = self.core.inspect(Writer::buffered_bytes);
         2 * buffered + self.core.engine.headroom()
     }
 
     fn has_space_to_flush(&self) -> bool {
         self.core.has_space_to_flush()
-    }
-
-    fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        self.core.wait_for_space(|| self.core.engine.finalize_upgrade(format))?;
-        // Only a new snapshot has the features of the new format.
-        self.core.refresh_backing()
     }
 
     fn statistics(&self) -> Statistics {

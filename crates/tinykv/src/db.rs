@@ -92,17 +92,6 @@ impl Db {
         batch.commit()
     }
 
-    /// Deprecated alias for [`Self::put_with_ttl`].
-    #[deprecated(note = "renamed to `put_with_ttl`")]
-    pub fn put_for(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl_s: u64,
-    ) -> Result<()> {
-        self.put_with_ttl(key, value, ttl_s)
-    }
-
     /// Deletes `key`. Does nothing if the key does not exist.
     pub fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
         let mut batch = self.batch();

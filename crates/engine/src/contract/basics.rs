@@ -333,8 +333,7 @@ pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
     }
 
     engine.compact().unwrap();
-    let statistics = engine.statistics();
-    let sst_bytes = statistics.disk_bytes - statistics.wal_bytes;
+    let sst_bytes = engine.statistics().disk_bytes;
     let live = u64::from(KEYS) * VALUE_BYTES as u64;
     assert!(sst_bytes <= live * 3 / 2, "SSTs use {sst_bytes} bytes for {live} bytes of live data");
     assert_eq!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).len(), usize::from(KEYS));

@@ -1,4 +1,4 @@
-//! Contract tests and helpers for on-disk engines, covering process kills and file corruption.
+//! Contract tests and helpers for an engine with real files.
 
 use std::{
     fs, io,
@@ -54,33 +54,6 @@ fn pairs_of(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Result<Vec<(Vec<u8>, V
         more = iter.next()?;
     }
     Ok(out)
-}
-
-/// Checks that killing the process loses no writes that an engine with a WAL has accepted, whether
-/// or not they were synced or flushed, and that the recovered engine accepts new writes. A kill is
-/// simulated by copying the directory of a running engine.
-pub fn process_kill_loses_no_writes(dir: &Path, open: &Open) {
-    let live = dir.join("live");
-    let engine = open(&live).unwrap();
-    for number in 0..300 {
-        write_numbered(&*engine, number).unwrap();
-        match number {
-            100 => engine.flush().unwrap(),
-            150 => engine.delete_range(ColumnFamily::Default, &KeyRange::new("x", "")).unwrap(),
-            200 => engine.sync().unwrap(),
-            _ => {}
-        }
-
-        if number % 97 == 0 || number == 299 {
-            let copy = dir.join(format!("copy-{number}"));
-            copy_dir(&live, &copy).unwrap();
-            for round in 0..2 {
-                let found = open(&copy).unwrap();
-                assert_eq!(count_numbered(&*found).unwrap(), number + 1 + round);
-                write_numbered(&*found, number + 1 + round).unwrap();
-            }
-        }
-    }
 }
 
 /// Checks that opening an already open directory fails and does not affect the first instance.
@@ -141,8 +114,7 @@ fn copy_once(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the length of `bytes` without its trailing zeros. WAL files end in zeros because they
-/// are preallocated.
+/// Returns the length of `bytes` without its trailing zeros. A preallocated file ends in zeros.
 pub fn content_end(bytes: &[u8]) -> usize {
     let blocks = bytes.chunks(4096).collect::<Vec<_>>();
     let last = blocks.iter().rposition(|block| *block != &[0; 4096][..block.len()]);

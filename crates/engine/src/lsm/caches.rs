@@ -3,14 +3,13 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use arc_swap::ArcSwap;
 use encryption::Keyring;
 use quick_cache::{OptionsBuilder, Weighter, sync::DefaultLifecycle};
 use runtime::{Clock, File, Fs};
 use rustc_hash::FxBuildHasher;
 use types::{Bytes, sync::Mutex};
 
-use super::{damage::Damage, legacy, summary::Summary};
+use super::{damage::Damage, summary::Summary};
 use crate::{CacheStatistics, Options, Pacer, Result};
 
 /// The memory that a cached item needs besides its contents.
@@ -47,13 +46,15 @@ pub(super) struct Caches {
     /// Summaries, by SST ID and column family.
     pub(super) summaries: Cache<Arc<Summary>>,
     pub(super) descriptors: Descriptors,
-    pub(super) legacy: ArcSwap<legacy::Readers>,
     pub(super) damage: Damage,
     pub(super) keyring: Keyring,
     pub(super) pacer: Arc<Pacer>,
     /// See [`Options::nowait_reads`].
     pub(super) nowait_reads: bool,
-    total: Budget,
+    /// The capacity of the block cache without its loans.
+    block_bytes: u64,
+    /// The capacity of the index cache.
+    index_bytes: u64,
     loans: Mutex<Loans>,
 }
 
@@ -63,64 +64,23 @@ struct Loans {
     index_bytes: u64,
 }
 
-/// The resources for reading SSTs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Budget {
-    pub(super) block_bytes: u64,
-    pub(super) index_bytes: u64,
-    pub(super) open_files: u64,
-}
-
-impl Budget {
-    fn halves(self, count: u64) -> Budget {
-        Budget {
-            block_bytes: self.block_bytes / 2 * count,
-            index_bytes: self.index_bytes / 2 * count,
-            open_files: self.open_files / 2 * count,
-        }
-    }
-}
-
 impl Caches {
     pub(super) fn new(fs: Arc<dyn Fs>, clock: Arc<dyn Clock>, options: &Options) -> Caches {
         let summary_bytes = options.index_bytes / 4;
-        let total = Budget {
-            block_bytes: options.cache_bytes,
-            index_bytes: options.index_bytes - summary_bytes,
-            open_files: options.open_files.into(),
-        };
+        let index_bytes = options.index_bytes - summary_bytes;
         Caches {
-            blocks: Cache::new(total.block_bytes, ITEM_BYTES),
-            indexes: Cache::new(total.index_bytes, ITEM_BYTES),
+            blocks: Cache::new(options.cache_bytes, ITEM_BYTES),
+            indexes: Cache::new(index_bytes, ITEM_BYTES),
             summaries: Cache::new(summary_bytes.max(SUMMARY_BYTES_MIN), ITEM_BYTES),
-            descriptors: Descriptors { fs, open: Cache::new(total.open_files, 1) },
-            legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
+            descriptors: Descriptors { fs, open: Cache::new(options.open_files.into(), 1) },
             damage: Damage::default(),
             keyring: options.keyring.clone(),
             pacer: options.pacer.clone().unwrap_or_else(|| Arc::new(Pacer::new(clock))),
             nowait_reads: options.nowait_reads,
-            total,
-            loans: Mutex::new(Loans { row_bytes: 0, index_bytes: total.index_bytes }),
+            block_bytes: options.cache_bytes,
+            index_bytes,
+            loans: Mutex::new(Loans { row_bytes: 0, index_bytes }),
         }
-    }
-
-    /// Divides the budget between the SST formats in use, because `lsm-tree` has its own caches.
-    pub(super) fn divide(&self, uses_legacy: bool, uses_current: bool) {
-        let legacy_halves = match (uses_legacy, uses_current) {
-            (false, _) => 0,
-            (true, true) => 1,
-            (true, false) => 2,
-        };
-        let legacy = self.total.halves(legacy_halves);
-        if self.legacy.load().budget == legacy {
-            return;
-        }
-
-        let current = self.total.halves(2 - legacy_halves);
-        self.legacy.store(Arc::new(legacy::Readers::new(legacy)));
-        self.resize_blocks(&self.loans.lock());
-        self.indexes.0.set_capacity(current.index_bytes);
-        self.descriptors.open.0.set_capacity(current.open_files);
     }
 
     pub(super) fn set_spare_row_bytes(&self, bytes: u64) {
@@ -136,8 +96,8 @@ impl Caches {
             return;
         }
 
-        let step = self.total.index_bytes / INDEX_LOAN_STEPS;
-        let spare = self.total.index_bytes.saturating_sub(self.indexes.0.weight() + step);
+        let step = self.index_bytes / INDEX_LOAN_STEPS;
+        let spare = self.index_bytes.saturating_sub(self.indexes.0.weight() + step);
         if spare < loans.index_bytes {
             loans.index_bytes = spare.saturating_sub(step);
             self.resize_blocks(&loans);
@@ -145,18 +105,14 @@ impl Caches {
     }
 
     fn resize_blocks(&self, loans: &Loans) {
-        let legacy = self.legacy.load().budget;
-        let own_bytes = self.total.block_bytes - legacy.block_bytes;
-        let index_bytes = loans.index_bytes.saturating_sub(legacy.index_bytes);
-        if self.total.block_bytes > 0 {
-            self.blocks.0.set_capacity(own_bytes + loans.row_bytes + index_bytes);
+        if self.block_bytes > 0 {
+            self.blocks.0.set_capacity(self.block_bytes + loans.row_bytes + loans.index_bytes);
         }
     }
 
     /// Returns the memory that all caches use.
     pub(super) fn bytes(&self) -> u64 {
-        let current = self.blocks.0.weight() + self.indexes.0.weight() + self.summaries.0.weight();
-        current + self.legacy.load().bytes()
+        self.blocks.0.weight() + self.indexes.0.weight() + self.summaries.0.weight()
     }
 }
 
@@ -235,10 +191,6 @@ impl<T: Item> Cache<T> {
 
     pub(super) fn insert(&self, key: Key, item: T) {
         self.0.insert(key, item);
-    }
-
-    pub(super) fn contains(&self, key: Key) -> bool {
-        self.0.contains_key(&key)
     }
 
     pub(super) fn remove(&self, key: Key) -> Option<T> {
@@ -334,7 +286,7 @@ mod tests {
         let mut misses = 0;
         for get in 0..30_000 {
             let commit_records = (1, rng.range(0..900));
-            misses += u32::from(get >= 20_000 && !cache.contains(commit_records));
+            misses += u32::from(get >= 20_000 && !cache.0.contains_key(&commit_records));
             for key in [commit_records, (2, get)] {
                 cache.get_or_read(key, || Ok::<_, ()>(block.clone())).unwrap();
             }

@@ -23,25 +23,18 @@ use super::{
     files::Files,
     invariants::check_invariants,
     manifest::{CfManifest, Manifest, ManifestFile},
-    merge,
     planner::temporary_bytes,
-    run::{Run, Slice},
+    run::Slice,
     runs::Runs,
     scrub::Position,
-    space::{Purpose, Space},
+    space::Space,
     stage::open_stages,
-    table::{Entry, Table},
-    writer::{Output, write_tables},
+    table::Table,
 };
-use crate::{
-    ColumnFamily, Error, Format, Options, PerCf, Poison, Result, fjall, open::Environment,
-};
+use crate::{ColumnFamily, Error, Options, PerCf, Poison, Result, open::Environment};
 
 /// The file that a process locks while it has the engine open.
 const LOCK_FILE: &str = "engine.lock";
-
-/// A failed write of fjall's manifests cannot be undone, so it only starts with this much space.
-const FJALL_MANIFEST_BYTES: u64 = 1 << 20;
 
 /// The SSTs that a starting engine has added so far. Several slices and stages can share one.
 pub(super) type OpenTables = PerCf<HashMap<u64, Arc<Table>>>;
@@ -55,8 +48,6 @@ pub(super) type Conflicts = PerCf<Option<Vec<KeyRange>>>;
 pub(super) struct Committer {
     table_dirs: PerCf<String>,
     manifest: ManifestFile,
-    /// The writer of fjall's manifests, while an older release must be able to open the directory.
-    fjall: Option<fjall::Manifests>,
     conflicts: Conflicts,
 }
 
@@ -78,10 +69,6 @@ impl Committer {
 
 impl Core {
     pub(super) fn open(env: &Environment, dir: &Path, options: &Options) -> Result<Core> {
-        let is_encrypted = options.keyring.is_enabled();
-        let format = if is_encrypted { Format::Compressed } else { options.format };
-        let options = &Options { format, ..options.clone() };
-
         let failed = |error| Error::io("engine open", dir, error);
         env.fs.create_dir_all(dir).map_err(failed)?;
         let Some(lock) = env.fs.lock(&dir.join(LOCK_FILE)).map_err(failed)? else {
@@ -93,28 +80,12 @@ impl Core {
 
         let caches = Arc::new(Caches::new(env.fs.clone(), env.clock.clone(), options));
         let mut file = ManifestFile::new(caches.clone(), dir, options);
-        let is_from_fjall = fjall::exists(&*env.fs, dir)?;
-        let (manifest, format, fjall) = match file.read()? {
-            Some((manifest, format)) => {
-                if is_from_fjall {
-                    // A crash may have interrupted `finalize_upgrade`.
-                    fjall::remove_metadata(dir, &manifest)?;
-                }
-                (manifest, format, None)
-            }
-            None if is_from_fjall
-                || (options.format == Format::Fjall && !file.was_created()?) =>
-            {
-                let (manifest, fjall) = fjall::migrate(dir, options)?;
-                (manifest, Format::Fjall, Some(fjall))
-            }
-            None => {
-                let format = options.format.max(Format::Slices);
-                (file.create(format)?, format, None)
-            }
+        let manifest = match file.read()? {
+            Some(manifest) => manifest,
+            None => file.create()?,
         };
 
-        let files = Files::new(caches, dir, &manifest, &Options { format, ..options.clone() });
+        let files = Files::new(caches, dir, &manifest, options);
         let mut tables = OpenTables::default();
         let version = open_version(&files, &manifest, &mut tables)?;
         // Reject an invalid manifest before deleting the files that it does not list.
@@ -135,7 +106,6 @@ impl Core {
             committer: Mutex::new(Committer {
                 table_dirs,
                 manifest: file,
-                fjall,
                 conflicts: PerCf::default(),
             }),
             compactor,
@@ -152,14 +122,9 @@ impl Core {
         if !options.keeps_orphans {
             core.delete_orphans()?;
         }
-        if is_encrypted {
-            core.finalize_upgrade(Format::Compressed)?;
-            core.encrypt_manifest()?;
-        }
+        core.encrypt_manifest()?;
         core.restore_damage(&env.fs)?;
-        if core.has_slices() {
-            core.space.restore_ballast();
-        }
+        core.space.restore_ballast();
         Ok(core)
     }
 
@@ -185,27 +150,11 @@ impl Core {
 
         let mut version = Version::clone(&self.current.load());
         edit(&mut version, &mut committer.conflicts)?;
-        self.persist(&mut committer, version)
-    }
-
-    /// Writes the manifest of `version`, and then publishes the version.
-    fn persist(&self, committer: &mut Committer, mut version: Version) -> Result<()> {
-        if !self.has_slices() {
-            for cf in ColumnFamily::ALL {
-                self.rewrite_partial_slices(cf, &mut version[cf as usize])?;
-            }
-        }
-
-        let manifest = committer.manifest_of(&version);
 
         // The manifest may be on disk despite an error. Poison the engine while `version` still
         // refers to the new SSTs, so that they are not deleted.
-        if let Some(fjall) = &mut committer.fjall {
-            self.space.check(Purpose::Deletion, FJALL_MANIFEST_BYTES)?;
-            fjall.write(&manifest).map_err(|error| self.poison.set(error))?;
-        } else {
-            self.checked(|| committer.manifest.write(&manifest, self.files.format()))?;
-        }
+        let manifest = committer.manifest_of(&version);
+        self.checked(|| committer.manifest.write(&manifest))?;
 
         self.publish(version);
         Ok(())
@@ -218,7 +167,7 @@ impl Core {
             return Ok(());
         }
         let manifest = committer.manifest_of(&self.version());
-        committer.manifest.rewrite(&manifest, self.files.format())
+        committer.manifest.rewrite(&manifest)
     }
 
     /// Verifies the manifest and its checkpoint, and rewrites them from memory if they are damaged.
@@ -235,7 +184,7 @@ impl Core {
 
         tracing::error!(%error, "cannot read the engine's manifest, rewriting it");
         let manifest = committer.manifest_of(&self.version());
-        self.checked(|| committer.manifest.rewrite(&manifest, self.files.format()))
+        self.checked(|| committer.manifest.rewrite(&manifest))
     }
 
     /// Adds new SSTs to a version as its newest data. Must be called by an edit in `commit`.
@@ -246,57 +195,9 @@ impl Core {
         slices: Vec<Slice>,
     ) -> Result<()> {
         let bytes_min = self.files.options.sst_bytes / 64;
-        let filled = runs.add(slices, bytes_min, self.has_slices())?;
+        let filled = runs.add(slices, bytes_min)?;
         for conflicts in conflicts.iter_mut() {
             conflicts.extend_from_slice(&filled);
-        }
-        Ok(())
-    }
-
-    /// Deletes the sorted, disjoint `ranges` from a version. Must be called by an edit in `commit`.
-    ///
-    /// fjall's manifests cannot record a narrowed slice. While they are in use, a partly covered SST
-    /// is kept, and its deleted keys get tombstones with the sequence number `seqno`.
-    pub(super) fn delete_ranges(
-        &self,
-        cf: ColumnFamily,
-        runs: &mut Runs,
-        ranges: &[KeyRange],
-        seqno: u64,
-    ) -> Result<()> {
-        if self.has_slices() {
-            for range in ranges {
-                runs.delete_range(range);
-            }
-            return Ok(());
-        }
-        for range in ranges {
-            runs.remove_covered(range);
-        }
-        let entries = ranges.iter().flat_map(|range| merge::scan(runs.all(), range));
-        let mut tombstones = entries.filter_map(|entry| match entry {
-            Ok(entry) if entry.is_tombstone() => None,
-            entry => Some(entry.map(|entry| Entry::new_tombstone(entry.key.user_key, seqno))),
-        });
-        let slices = write_tables(
-            &self.files,
-            Output::upper(cf, self.files.options.sst_bytes),
-            &mut tombstones,
-        )?;
-        runs.push(slices);
-        Ok(())
-    }
-
-    /// Replaces each slice that covers only part of its SST with a new SST, because fjall's
-    /// manifests can only list whole SSTs.
-    fn rewrite_partial_slices(&self, cf: ColumnFamily, runs: &mut Runs) -> Result<()> {
-        for run in runs.all().to_vec() {
-            for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
-                let input = [Run::new(run.id, [slice.clone()])];
-                let mut entries = merge::scan(&input, &slice.range);
-                let output = write_tables(&self.files, Output::upper(cf, u64::MAX), &mut entries)?;
-                runs.replace(&(run.id..=run.id), &slice.range, &output);
-            }
         }
         Ok(())
     }
@@ -304,14 +205,8 @@ impl Core {
     /// Makes `version` current. The caller must hold the commit lock.
     fn publish(&self, version: Version) {
         let tables = version.each_ref().map(Runs::statistics);
-        let is_upgraded = self.files.format() >= Format::Compressed;
-        let has_legacy_ssts = tables.iter().any(|tables| tables.legacy_ssts > 0);
-        self.files.caches.divide(has_legacy_ssts || !is_upgraded, is_upgraded);
-
-        let has_slices = self.has_slices();
         let headroom = version.iter().zip(&tables).map(|(runs, tables)| {
-            let all = KeyRange::all();
-            temporary_bytes(runs.all(), &all, tables.file_bytes, has_slices, &self.files.options)
+            temporary_bytes(runs.all(), &KeyRange::all(), tables.file_bytes, &self.files.options)
         });
         self.headroom.store(headroom.sum(), Ordering::Relaxed);
 
@@ -335,7 +230,7 @@ impl Core {
     /// Deletes some of the replaced SSTs that nothing reads. Returns true if there were any.
     pub(super) fn delete_replaced_files(&self) -> bool {
         let has_deleted = self.files.delete_unused(|| self.poison.check().is_ok());
-        if has_deleted && self.has_slices() {
+        if has_deleted {
             self.space.restore_ballast();
         }
         has_deleted
@@ -344,29 +239,6 @@ impl Core {
     /// Returns true if some SSTs are not part of the current version.
     pub(super) fn has_replaced_files(&self) -> bool {
         self.files.count() > self.tables.load().iter().map(|tables| tables.ssts).sum()
-    }
-
-    /// Switches to `format`, unless the engine already uses it or a newer one.
-    pub(super) fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        let mut committer = self.committer();
-        if format <= self.files.format() {
-            return Ok(());
-        }
-
-        // Poison the engine before releasing the lock. Otherwise, another commit could succeed
-        // while it is unknown which manifest the next open will find.
-        self.poison.check()?;
-        let version = Version::clone(&self.current.load());
-        let manifest = committer.manifest_of(&version);
-        self.checked(|| committer.manifest.write(&manifest, format))?;
-        self.files.set_format(format);
-        self.publish(version);
-
-        if committer.fjall.take().is_some() {
-            fjall::remove_metadata(&self.dir, &manifest)?;
-        }
-        tracing::info!(dir = %self.dir.display(), ?format, "storage engine migration finalized");
-        Ok(())
     }
 }
 

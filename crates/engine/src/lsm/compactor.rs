@@ -13,18 +13,15 @@ use types::{KeyRange, sometimes};
 
 use super::{
     Core,
-    damage::Hole,
     planner::{
         Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, sweeping_runs_max, upper_runs_max,
     },
     rate::{Debt, Meter, excess_runs},
-    runs::Runs,
     space::Purpose,
     step::{Merged, Width},
 };
 use crate::{
-    ColumnFamily, Error, Format, Listener, Options, Pacer, PerCf, Result, WriteRate,
-    open::Environment,
+    ColumnFamily, Error, Listener, Options, Pacer, PerCf, Result, WriteRate, open::Environment,
 };
 
 /// The maximum number of column families to compact at once. Only two of them hold much data.
@@ -36,7 +33,7 @@ pub(super) const LEAD_THREADS_MAX: usize = 2;
 const SSTS_PER_PART: u64 = 256;
 const BATCHED_BYTES_MAX: u64 = 128 << 20;
 
-/// The engine converts one SST with the legacy format or a stale key per interval, which leaves the
+/// The engine rewrites one SST with a stale key per interval, which leaves the
 /// disk to readers and writers.
 const CONVERSION_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_CONVERSION_INTERVAL: Duration = Duration::from_secs(10);
@@ -346,7 +343,7 @@ impl Core {
             }
             Err(Error::DiskFull { .. }) => lane.planner.abandon(),
             // The next plan avoids the new hole.
-            Err(Error::CorruptData { .. }) if self.has_slices() => return Ok(Step::Done),
+            Err(Error::CorruptData { .. }) => return Ok(Step::Done),
             _ => {}
         }
         unless_retryable(step)
@@ -366,7 +363,7 @@ impl Core {
         }
 
         let runs = self.version()[cf as usize].clone();
-        let holes = self.holes(cf, &runs);
+        let holes = self.damage().holes(cf, &runs);
 
         // A busy engine would fall behind, and too many runs would slow down reads.
         let runs_max = 2 * upper_runs_max(cf, &runs, load, &self.files.options);
@@ -382,7 +379,6 @@ impl Core {
             spare_bytes: self.spare_bytes(),
             reclamation_bytes: self.space.spare_bytes(Purpose::Reclamation),
             small_output_bytes: self.space.scaled(SMALL_OUTPUT_BYTES),
-            has_slices: self.has_slices(),
             may_convert: self.needs_conversion(cf) && self.compactor.take_conversion_permit(load),
             step_ssts: width.parts,
         })?;
@@ -403,7 +399,7 @@ impl Core {
     pub(super) fn measure_debt(&self, cfs: &[ColumnFamily]) {
         for &cf in cfs {
             let runs = &self.version()[cf as usize];
-            let runs = runs.without(&self.holes(cf, runs));
+            let runs = runs.without(&self.damage().holes(cf, runs));
             match Debt::of(&runs, self.sweeping_runs_max(cf), &self.files.options) {
                 Ok(debt) => self.compactor.record(|meter, now, _| meter.set_debt(now, cf, debt)),
                 // The planner reads the same summaries, and handles the error.
@@ -420,8 +416,7 @@ impl Core {
     }
 
     fn needs_conversion(&self, cf: ColumnFamily) -> bool {
-        let tables = self.tables.load()[cf as usize];
-        self.files.format() >= Format::Compressed && tables.legacy_ssts + tables.stale_key_ssts > 0
+        self.tables.load()[cf as usize].stale_key_ssts > 0
     }
 
     /// Calls `work` with the width of the next step, and reserves its threads meanwhile.
@@ -429,7 +424,7 @@ impl Core {
         // The headroom covers one part. Each further part needs more disk space.
         let sst_bytes = self.files.options.sst_bytes;
         let spare_bytes = self.spare_bytes().saturating_sub(self.headroom.load(Ordering::Relaxed));
-        let affordable = if self.has_slices() { spare_bytes / (2 * sst_bytes) } else { 0 };
+        let affordable = spare_bytes / (2 * sst_bytes);
         let batched = (self.files.count() / SSTS_PER_PART).min(BATCHED_BYTES_MAX / sst_bytes);
 
         let mut state = self.compactor.state();
@@ -446,11 +441,6 @@ impl Core {
     /// Returns the free disk space that compactions may use.
     fn spare_bytes(&self) -> u64 {
         self.space.spare_bytes(Purpose::Compaction)
-    }
-
-    /// Returns the holes that compactions must skip, which is only possible with slices.
-    fn holes(&self, cf: ColumnFamily, runs: &Runs) -> Vec<Hole> {
-        if self.has_slices() { self.damage().holes(cf, runs) } else { Vec::new() }
     }
 
     /// Merges all runs of every column family outside its holes, and returns when that is done.
@@ -478,10 +468,10 @@ impl Core {
 
         loop {
             let jobs = std::slice::from_mut(&mut job);
-            let holes = self.holes(cf, &self.version()[cf as usize]);
+            let holes = self.damage().holes(cf, &self.version()[cf as usize]);
             let merged = self.with_width(|width| self.merge_step(cf, jobs, width, &holes));
             let merged = match merged {
-                Err(Error::CorruptData { .. }) if self.has_slices() => continue,
+                Err(Error::CorruptData { .. }) => continue,
                 merged => merged?,
             };
             if merged.is_empty() {
@@ -508,7 +498,10 @@ impl Core {
             let events = self.compactor.state().events;
             let excess = ColumnFamily::ALL.map(|cf| {
                 let runs = &self.version()[cf as usize];
-                excess_runs(&runs.without(&self.holes(cf, runs)), self.sweeping_runs_max(cf)) as u64
+                excess_runs(
+                    &runs.without(&self.damage().holes(cf, runs)),
+                    self.sweeping_runs_max(cf),
+                ) as u64
             });
             let state = self.compactor.state();
             let has_waited = |cf: usize| steps_before[cf] + excess[cf] <= state.steps[cf];

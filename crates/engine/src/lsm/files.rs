@@ -20,7 +20,7 @@ use super::{
     manifest::Manifest,
     table::{Table, TableRecord},
 };
-use crate::{ColumnFamily, Error, Format, Options, PerCf, Result};
+use crate::{ColumnFamily, Error, Options, PerCf, Result};
 
 /// The maximum number of SSTs to delete at a time. Deleting thousands of files can take a minute,
 /// and must not delay flushes and compactions for that long.
@@ -34,8 +34,6 @@ const NUMBER_MAX: u64 = u64::MAX / 2;
 pub(super) struct Files {
     pub(super) options: Options,
     pub(super) caches: Arc<Caches>,
-    /// The format of new files.
-    format: Mutex<Format>,
     dir: PathBuf,
     table_dirs: PerCf<PathBuf>,
     numbers: Mutex<Numbers>,
@@ -66,7 +64,6 @@ impl Files {
         Files {
             options: options.clone(),
             caches,
-            format: Mutex::new(options.format),
             dir: dir.to_owned(),
             table_dirs: manifest.0.each_ref().map(|cf| dir.join(&cf.table_dir)),
             numbers: Mutex::new(Numbers { next: 1, uncommitted: BTreeSet::new() }),
@@ -81,14 +78,6 @@ impl Files {
 
     pub(super) fn fs(&self) -> &dyn Fs {
         &*self.caches.descriptors.fs
-    }
-
-    pub(super) fn format(&self) -> Format {
-        *self.format.lock()
-    }
-
-    pub(super) fn set_format(&self, format: Format) {
-        *self.format.lock() = format;
     }
 
     /// Returns a number that is greater than every SST ID and sequence number so far.
@@ -146,7 +135,7 @@ impl Files {
     /// Adds an SST. The file is deleted some time after the last clone of the result is dropped.
     pub(super) fn add(&self, cf: ColumnFamily, record: TableRecord) -> Result<Arc<Table>> {
         let path = self.path(cf, record.id);
-        let table = Arc::new(Table::new(&self.dir, path, cf, record, &self.caches)?);
+        let table = Arc::new(Table::new(path, cf, record, &self.caches)?);
 
         let highest = table.record.id.max(table.properties.sequence_max);
         if highest > NUMBER_MAX {

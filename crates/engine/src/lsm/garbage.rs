@@ -3,7 +3,7 @@
 //! The size of the upper runs does not reveal such garbage, because the entries that hide it are
 //! small. Only new entries can create it, so each SST is checked at most once per [`Load`].
 
-use rustc_hash::{FxHashMap, FxHashSet};
+use rustc_hash::FxHashMap;
 use types::{KeyRange, key::successor};
 
 use super::{
@@ -29,8 +29,7 @@ pub(super) struct GarbageFinder {
     checked: FxHashMap<u64, Load>,
     /// Whether `suspects` is left over from a check under [`Load::Quiet`].
     has_quiet_suspects: bool,
-    /// Whether some SSTs may be unchecked, because they are newer than the last check or had no
-    /// summary then.
+    /// Whether some SSTs may be unchecked, because they are newer than the last check.
     is_behind: bool,
 }
 
@@ -76,8 +75,6 @@ impl GarbageFinder {
 
     fn check_new_tables(&mut self, runs: &Runs, load: Load) -> Result<()> {
         let checked = std::mem::take(&mut self.checked);
-        let mut has_scanned = false;
-        let mut skipped = FxHashSet::default();
         for run in runs.all() {
             for slice in run.slices.iter() {
                 let table = &slice.table;
@@ -95,16 +92,6 @@ impl GarbageFinder {
                 }
                 self.checked.insert(id, load);
 
-                // A migrated SST must be scanned first. Scan one per call, so that compactions can
-                // run in between.
-                if table.lacks_summary() {
-                    if has_scanned {
-                        skipped.insert(id);
-                        continue;
-                    }
-                    has_scanned = true;
-                }
-
                 let summary = table.summary()?;
                 if load == Load::Quiet {
                     self.suspects.extend(tombstone_stretches(&summary, &slice.range));
@@ -116,8 +103,7 @@ impl GarbageFinder {
             }
         }
 
-        self.checked.retain(|id, _| !skipped.contains(id));
-        self.is_behind = !skipped.is_empty();
+        self.is_behind = false;
         self.suspects.sort_unstable_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
         self.suspects.dedup();
         Ok(())
@@ -158,12 +144,9 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
         return Ok(true);
     }
 
-    // Rule out most ranges without reading them: each upper entry hides at most one entry. Whole
-    // SSTs without a summary are assumed to have entries of the same size.
-    let mut largest_entry = all.bytes / all.values.max(1);
-    for slice in runs.all().iter().flat_map(|run| run.slices_in(range)) {
-        largest_entry = largest_entry.max(slice.table.largest_entry()?.unwrap_or(0));
-    }
+    // Rule out most ranges without reading them: each upper entry hides at most one entry.
+    let slices = runs.all().iter().flat_map(|run| run.slices_in(range));
+    let largest_entry = slices.map(|slice| slice.table.properties.largest_entry).max().unwrap_or(0);
 
     let is_enough = |hidden: u64| hidden > 0 && all.bytes <= factor.saturating_mul(hidden);
     let hidden_max = upper.entries().saturating_mul(largest_entry).saturating_sub(upper.bytes);

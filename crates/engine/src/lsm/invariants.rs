@@ -4,7 +4,7 @@
 //! loads, because a checksum only shows that a file is unchanged, not that it was correct.
 
 use super::{Version, files::Files, run::Slice};
-use crate::{ColumnFamily, Format};
+use crate::ColumnFamily;
 
 /// Describes the first invariant that `version` violates, if any.
 pub(super) fn check_invariants(version: &Version, files: &Files) -> Result<(), String> {
@@ -27,17 +27,6 @@ fn check_slice(slice: &Slice, cf: ColumnFamily, files: &Files) -> Result<(), Str
     // A later flush would overwrite the file, or give newer entries a lower sequence number.
     if !files.is_allocated(id.max(table.properties.sequence_max)) {
         return Err(format!("{table:?} has an unallocated ID or sequence number"));
-    }
-
-    // Until an upgrade is finalized, the previous release must be able to read the directory.
-    let format = files.format();
-    let is_readable = match format {
-        Format::Fjall => table.properties.is_legacy && slice.is_whole(),
-        Format::Slices => table.properties.is_legacy,
-        Format::Compressed => true,
-    };
-    if !is_readable {
-        return Err(format!("a slice of {table:?} is too new for the format {format:?}"));
     }
     Ok(())
 }

@@ -4,8 +4,6 @@
 //! across column families, and a damaged manifest is never mistaken for a torn write. A large
 //! manifest refers to a checkpoint file for the slices that have not changed, so a commit writes
 //! little however many SSTs there are. docs/internals/formats.md describes the encoding.
-//!
-//! In [`Format::Fjall`], the engine writes fjall's manifests instead (`fjall.rs`).
 
 mod encoding;
 
@@ -19,19 +17,20 @@ use runtime::Fs;
 use types::{KeyRange, codec::DecodeError, mutant, sometimes};
 
 use self::encoding::Checkpoint;
+pub use self::encoding::{decode_slice, encode_slice};
 use super::{
     caches::{Caches, Descriptors},
     metadata,
     table::TableRecord,
 };
-use crate::{ColumnFamily, Error, Format, Options, PerCf, Result, is_disk_full};
+use crate::{ColumnFamily, Error, Options, PerCf, Result, is_disk_full};
 
 const FILE: &str = "MANIFEST";
 
 /// A checkpoint's name is this prefix and its number.
 const CHECKPOINT_PREFIX: &str = "MANIFEST-";
 
-/// The parent of the SST directories of an engine that was not migrated from fjall.
+/// The parent of the SST directories of a new engine.
 const TABLES_DIR: &str = "tables";
 
 /// A manifest of up to this many blocks is cheap enough to write without a new checkpoint.
@@ -39,19 +38,19 @@ const SMALL_MANIFEST_BLOCKS: usize = 4;
 
 /// The contents of a manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Manifest(pub(crate) PerCf<CfManifest>);
+pub(super) struct Manifest(pub(super) PerCf<CfManifest>);
 
 /// The SSTs of one column family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CfManifest {
+pub(super) struct CfManifest {
     /// The directory of the SSTs, relative to the engine's directory.
-    pub(crate) table_dir: String,
-    /// The runs, oldest first. Each slice is an SST and its visible key range. A slice that covers
-    /// its whole SST has the range [`KeyRange::all`].
-    pub(crate) runs: Vec<Vec<SliceRecord>>,
+    pub(super) table_dir: String,
+    /// The runs, oldest first.
+    pub(super) runs: Vec<Vec<SliceRecord>>,
 }
 
-type SliceRecord = (TableRecord, KeyRange);
+/// An SST and its visible key range, which is [`KeyRange::all`] if it covers the whole SST.
+pub type SliceRecord = (TableRecord, KeyRange);
 
 impl Manifest {
     /// Encodes the manifest without reference to a checkpoint.
@@ -90,8 +89,8 @@ impl ManifestFile {
         }
     }
 
-    /// Reads the manifest and its format. Returns `None` if there is none.
-    pub(super) fn read(&mut self) -> Result<Option<(Manifest, Format)>> {
+    /// Reads the manifest. Returns `None` if there is none.
+    pub(super) fn read(&mut self) -> Result<Option<Manifest>> {
         // The last process may have renamed the manifest without making the rename durable. The
         // engine is about to delete the files that only the previous manifest lists.
         let path = self.dir.join(FILE);
@@ -104,12 +103,11 @@ impl ManifestFile {
         };
 
         let bytes = self.decrypt(&path, bytes)?;
-        let (format, number, _) = encoding::header(&bytes).map_err(unreadable(&path))?;
+        let (number, _) = encoding::header(&bytes).map_err(unreadable(&path))?;
         if number > 0 {
             self.read_checkpoint(number)?;
         }
-        let manifest = encoding::decode(&bytes, &self.checkpoint).map_err(unreadable(&path))?;
-        Ok(Some((manifest, format)))
+        encoding::decode(&bytes, &self.checkpoint).map(Some).map_err(unreadable(&path))
     }
 
     fn read_checkpoint(&mut self, number: u64) -> Result<()> {
@@ -133,14 +131,8 @@ impl ManifestFile {
         Ok(contents.bytes)
     }
 
-    /// Returns true if [`create`](ManifestFile::create) has run, at least in part.
-    pub(super) fn was_created(&self) -> Result<bool> {
-        let exists = self.fs().exists(&self.dir.join(TABLES_DIR));
-        exists.map_err(|error| Error::io("engine open", &self.dir, error))
-    }
-
     /// Creates the directories and the manifest of an empty engine.
-    pub(super) fn create(&mut self, format: Format) -> Result<Manifest> {
+    pub(super) fn create(&mut self) -> Result<Manifest> {
         let manifest = Manifest(ColumnFamily::ALL.map(|cf| CfManifest {
             table_dir: format!("{TABLES_DIR}/{}", cf.name()),
             runs: Vec::new(),
@@ -160,17 +152,13 @@ impl ManifestFile {
         for parent in self.dir.join(TABLES_DIR).ancestors().take(3) {
             self.fs().sync_dir(parent).map_err(failed)?;
         }
-        self.write(&manifest, format)?;
+        self.write(&manifest)?;
         Ok(manifest)
     }
 
     /// Atomically and durably replaces the manifest. After `DiskFull`, nothing has changed.
-    pub(super) fn write(&mut self, manifest: &Manifest, format: Format) -> Result<()> {
+    pub(super) fn write(&mut self, manifest: &Manifest) -> Result<()> {
         let path = self.dir.join(FILE);
-        if format < Format::Compressed {
-            return self.replace(&path, &encoding::encode_legacy(manifest));
-        }
-
         let changes = encoding::encode(manifest, &self.checkpoint);
         if changes.len() <= self.credit.max(self.small_bytes) {
             self.credit = self.credit.saturating_sub(changes.len());
@@ -184,9 +172,9 @@ impl ManifestFile {
     }
 
     /// Like [`write`](ManifestFile::write), but relies on no existing file.
-    pub(super) fn rewrite(&mut self, manifest: &Manifest, format: Format) -> Result<()> {
+    pub(super) fn rewrite(&mut self, manifest: &Manifest) -> Result<()> {
         if self.checkpoint.number == 0 {
-            self.write(manifest, format)
+            self.write(manifest)
         } else {
             self.write_checkpoint(manifest)
         }

@@ -140,15 +140,6 @@ impl Merge {
     }
 }
 
-/// Returns the newest entry of each key that `runs` hold in `range`, bypassing the block cache.
-pub(super) fn scan(runs: &[Run], range: &KeyRange) -> impl Iterator<Item = Result<Entry>> + use<> {
-    let mut merge = Merge::new(runs, range, ScanOptions::UNCACHED);
-    std::iter::from_fn(move || match &mut merge {
-        Ok(merge) => merge.advance().transpose(),
-        Err(error) => Some(Err(error.clone())),
-    })
-}
-
 /// Reads one run, with at most one SST open at a time.
 struct RunCursor {
     run_id: u64,
@@ -164,26 +155,8 @@ struct RunCursor {
 }
 
 impl RunCursor {
-    /// Returns the next entry. If an SST has several entries for a key, the newest is returned
-    /// first. A reverse scan meets that entry last, so it has to read ahead.
     fn next(&mut self) -> Result<Option<Entry>> {
-        if self.options.direction == Direction::Forward {
-            return if self.peeked.is_some() { Ok(self.peeked.take()) } else { self.read() };
-        }
-        let first = match self.peeked.take() {
-            None => self.read()?,
-            peeked => peeked,
-        };
-        let Some(mut entry) = first else { return Ok(None) };
-        loop {
-            match self.read()? {
-                Some(newer) if newer.key.user_key == entry.key.user_key => entry = newer,
-                other => {
-                    self.peeked = other;
-                    return Ok(Some(entry));
-                }
-            }
-        }
+        if self.peeked.is_some() { Ok(self.peeked.take()) } else { self.read() }
     }
 
     fn read(&mut self) -> Result<Option<Entry>> {

@@ -8,7 +8,7 @@
 //! - it is the next range in a sweep that moves the upper runs into the bottom run,
 //! - it is what remains of an SST whose other keys were deleted or moved,
 //! - it consists of many small slices, or
-//! - it is stored in an SST that is damaged, has the legacy format or has a stale encryption key.
+//! - it is stored in an SST that is damaged or has a stale encryption key.
 //!
 //! These compactions leave out the *holes*, in which some run is unreadable (`damage.rs`). Within a
 //! hole, the runs above the damage are merged with each other, and keep their tombstones.
@@ -55,10 +55,6 @@ const SWEEPING_RUNS_MAX: u32 = 48;
 /// A job that writes at most this many bytes may use the reserved disk space. Small runs and fully
 /// deleted ranges can then be compacted on a nearly full disk.
 pub(super) const SMALL_OUTPUT_BYTES: u64 = 1 << 20;
-
-/// The number of SSTs that a step writes if the manifest cannot record slices. Each such step also
-/// rewrites the rest of its inputs, so larger steps waste less.
-pub(super) const WHOLE_TABLE_STEP_SSTS: u64 = 8;
 
 const ALL_RUNS: RangeInclusive<u64> = BOTTOM..=u64::MAX;
 
@@ -133,9 +129,7 @@ pub(super) struct Conditions<'a> {
     pub(super) reclamation_bytes: u64,
     /// [`SMALL_OUTPUT_BYTES`], or less on a small disk.
     pub(super) small_output_bytes: u64,
-    /// Whether the manifest can record slices that cover only part of an SST.
-    pub(super) has_slices: bool,
-    /// Whether an SST may be rewritten only to change its format or its encryption key.
+    /// Whether an SST may be rewritten only to change its encryption key.
     pub(super) may_convert: bool,
     /// The number of SSTs that the next step may write.
     pub(super) step_ssts: usize,
@@ -242,7 +236,7 @@ impl Planner {
         let live = u128::from(size.values.saturating_sub(size.tombstones));
         let output = (u128::from(input) * live / u128::from(size.values.max(1))) as u64;
 
-        let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
+        let needed = temporary_bytes(inputs, &job.range, output, &self.options);
         let is_reclaiming = job.purpose == Purpose::Reclamation;
         let spare_bytes = if is_reclaiming { now.reclamation_bytes } else { now.spare_bytes };
         let fits = needed <= spare_bytes.max(now.small_output_bytes);
@@ -355,8 +349,7 @@ impl Planner {
             jobs = self.admit_step(self.plan_small_slices(now)?, now)?;
         }
         if jobs.is_empty() && now.may_convert {
-            let conversion =
-                plan_rewrite(now.runs, |table| table.properties.is_legacy || table.has_stale_key());
+            let conversion = plan_rewrite(now.runs, Table::has_stale_key);
             jobs = self.admit_step(conversion, now)?;
         }
         Ok(jobs)
@@ -437,7 +430,7 @@ impl Planner {
         let mut remnants = BTreeMap::new();
         for run in runs.all() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
-                let total = slice.table.data_bytes()?;
+                let total = slice.table.record.bytes;
                 let remnant = Remnant { first: (run, slice), total, unused: total };
                 let remnant = remnants.entry(slice.table.record.id).or_insert(remnant);
                 remnant.unused = remnant.unused.saturating_sub(slice.total()?.bytes);
@@ -517,16 +510,9 @@ pub(super) fn temporary_bytes(
     inputs: &[Run],
     range: &KeyRange,
     output_bytes: u64,
-    has_slices: bool,
     options: &Options,
 ) -> u64 {
-    let partly_read = runs::largest_files(inputs, range);
-    if has_slices {
-        output_bytes.min(partly_read + options.sst_bytes)
-    } else {
-        // The commit also rewrites the parts of the inputs before and after the merged range.
-        output_bytes.min(WHOLE_TABLE_STEP_SSTS * options.sst_bytes) + 2 * partly_read
-    }
+    output_bytes.min(runs::largest_files(inputs, range) + options.sst_bytes)
 }
 
 /// Returns the number of upper runs above which a tier compaction starts.

@@ -112,7 +112,6 @@ impl Runs {
                     continue;
                 }
                 statistics.ssts += 1;
-                statistics.legacy_ssts += u64::from(table.properties.is_legacy);
                 statistics.stale_key_ssts += u64::from(table.has_stale_key());
                 statistics.file_bytes += table.file_bytes();
                 statistics.data_bytes += table.record.bytes;
@@ -181,14 +180,9 @@ impl Runs {
     /// the bottom run.
     ///
     /// At least `bytes_min` bytes of data that overlap no existing key go directly to the bottom
-    /// run. An ascending load or a received snapshot is therefore never compacted. If `may_split`
-    /// is true, this also applies to parts of a slice.
-    pub(super) fn add(
-        &mut self,
-        slices: Vec<Slice>,
-        bytes_min: u64,
-        may_split: bool,
-    ) -> Result<Vec<KeyRange>> {
+    /// run. An ascending load or a received snapshot is therefore never compacted. This also
+    /// applies to parts of a slice.
+    pub(super) fn add(&mut self, slices: Vec<Slice>, bytes_min: u64) -> Result<Vec<KeyRange>> {
         let mut upper = Vec::new();
         let mut filled = Vec::new();
         for slice in slices {
@@ -196,11 +190,9 @@ impl Runs {
                 Vec::new()
             } else if span(&self.runs, &slice.range).is_none() {
                 vec![slice.range.clone()]
-            } else if may_split {
+            } else {
                 // An unreadable block may hold any key.
                 or_if_corrupt(self.find_gaps(&slice, bytes_min), Vec::new())?
-            } else {
-                Vec::new()
             };
 
             // The parts that fill gaps go to the bottom run, and the rest to a new upper run.
@@ -267,17 +259,6 @@ impl Runs {
         }
         self.runs.retain(|run| run.id == BOTTOM || !run.slices.is_empty());
         self.revision += 1;
-    }
-
-    /// Removes the slices that lie entirely in `range`.
-    pub(super) fn remove_covered(&mut self, range: &KeyRange) {
-        for run in self.runs.clone() {
-            let slices = run.slices_in(range);
-            let mut covered = slices.iter().filter(|slice| range.covers(&slice.range));
-            let Some(first) = covered.next() else { continue };
-            let end = covered.next_back().unwrap_or(first).range.end.clone();
-            self.replace(&(run.id..=run.id), &KeyRange::new(first.range.start.clone(), end), &[]);
-        }
     }
 
     /// Returns the data outside `holes`, with the same run IDs and revision.

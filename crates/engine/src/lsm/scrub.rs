@@ -126,9 +126,6 @@ impl Core {
     pub(super) fn restore_damage(&self, fs: &Arc<dyn Fs>) -> Result<()> {
         let marked = self.damage().open_markers(fs, &self.dir);
         let marked = marked.map_err(|error| Error::io("list", &self.dir, error))?;
-        if !self.has_slices() {
-            return Ok(());
-        }
 
         let damaged: BTreeSet<TableKey> = marked.into_iter().chain(self.resume_scrub()).collect();
         let version = self.version();

@@ -10,8 +10,8 @@ use super::{
     table::{Entry, ScanOptions},
 };
 use crate::{
-    ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor,
-    is_before, pacer::Class,
+    ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor, is_before,
+    pacer::Class,
 };
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
@@ -32,10 +32,8 @@ pub(super) struct LsmSnapshot {
 
 impl LsmSnapshot {
     pub(super) fn new(core: Arc<Core>) -> LsmSnapshot {
-        // Older manifests do not preserve all sequence numbers. The number is read before the
-        // version, so that no commit can fall between the two.
-        let tracks_changes = core.files.format() >= Format::Compressed;
-        let sequence = if tracks_changes { core.files.uncommitted_sequence() } else { 0 };
+        // The number is read before the version, so that no commit can fall between the two.
+        let sequence = core.files.uncommitted_sequence();
         LsmSnapshot { version: core.version(), core, sequence, since: 0, class: Class::Request }
     }
 
@@ -65,9 +63,6 @@ impl Snapshot for LsmSnapshot {
     }
 
     fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
-        if self.sequence == 0 {
-            return None;
-        }
         Some(Arc::new(LsmSnapshot { since: sequence, ..self.clone() }))
     }
 

@@ -205,7 +205,10 @@ impl Stager for StageWriter {
         let output = Output::loaded(cf, files.options.sst_bytes);
         let writer = match &mut self.open[cf as usize] {
             Some(writer) => writer,
-            closed => closed.insert(SstWriter::create(files, output, files.next_number())?),
+            closed => {
+                let id = files.next_number();
+                closed.insert(SstWriter::create(files, output, id, files.path(cf, id))?)
+            }
         };
         if writer.add(entry)? >= output.sst_bytes {
             self.finish_sst(cf)?;

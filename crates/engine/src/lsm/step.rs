@@ -15,7 +15,7 @@ use super::{
     Core,
     damage::Hole,
     merge::Merge,
-    planner::{Job, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS},
+    planner::{Job, SMALL_OUTPUT_BYTES},
     rate::{Chunk, credited_bytes},
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
@@ -103,14 +103,7 @@ impl Core {
 
     /// Returns up to `count` adjacent ranges at the start of `range`.
     fn next_parts(&self, inputs: &[Run], range: &KeyRange, count: usize) -> Result<Vec<KeyRange>> {
-        let Some(mut range) = runs::span(inputs, range) else { return Ok(Vec::new()) };
-        if !self.has_slices() {
-            // The commit would rewrite the rest of these slices anyway, so merge them.
-            let newer = inputs[1..].iter().flat_map(|run| run.slices_in(&range));
-            let end = newer.map(|slice| slice.range.end.clone()).max();
-            range.end = range.end.max(end.unwrap_or_default());
-            return Ok(vec![range]);
-        }
+        let Some(range) = runs::span(inputs, range) else { return Ok(Vec::new()) };
         if count == 1 {
             // A merge stops by itself after one SST, so a single part needs no sampling.
             return Ok(vec![range]);
@@ -168,19 +161,14 @@ impl Core {
         let sst_bytes = self.files.options.sst_bytes;
         let input_bytes = runs::size(inputs, &range)?.bytes;
 
-        // The merge stops after `step_bytes`, and starts a new SST after `file_bytes`. With slices,
-        // it writes only one SST, so the file needs no limit of its own.
-        let (step_bytes, file_bytes) = if !self.has_slices() {
-            // The commit has to rewrite the rest of each partly merged input. A long step spreads
-            // that cost over several SSTs.
-            (WHOLE_TABLE_STEP_SSTS * sst_bytes, sst_bytes)
-        } else if input_bytes <= sst_bytes / 2 * 3 {
+        // The merge stops after `step_bytes`, so its one SST needs no limit of its own.
+        let step_bytes = if input_bytes <= sst_bytes / 2 * 3 {
             // Write a slightly larger SST, rather than leave a small one at the end. The input size
             // is only an estimate, so the limit has a margin.
-            (2 * sst_bytes, u64::MAX)
+            2 * sst_bytes
         } else {
             // Write a full SST. If less than two remain, take half, so that the last is not small.
-            (sst_bytes.min(input_bytes / 2), u64::MAX)
+            sst_bytes.min(input_bytes / 2)
         };
 
         let started_at = self.compactor.now();
@@ -231,7 +219,7 @@ impl Core {
             None
         });
 
-        let target = Output { is_bottom, ..Output::upper(cf, file_bytes) };
+        let target = Output { is_bottom, ..Output::upper(cf, u64::MAX) };
         let output = write_tables(&self.files, target, &mut entries)?;
         let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
         Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })

@@ -198,8 +198,8 @@ impl Fixture {
 
 #[test]
 fn random_flushes_and_steps_match_model() {
-    for (seed, format) in [(1, Format::NEWEST), (2, Format::Slices), (3, Format::Fjall)] {
-        let mut fixture = Fixture::new(&Options { format, ..options() });
+    for seed in 1..=3 {
+        let mut fixture = Fixture::new(&options());
         fixture.rng = Rng::new(seed);
         for _ in 0..200 {
             match fixture.rng.range(0..20) {
@@ -216,8 +216,9 @@ fn random_flushes_and_steps_match_model() {
 /// Commits flushes between the start and the commit of a step, as the drain thread does.
 #[test]
 fn step_keeps_concurrent_changes() {
-    for format in [Format::NEWEST, Format::Fjall] {
-        let mut fixture = Fixture::new(&Options { format, ..options() });
+    for seed in 1..=2 {
+        let mut fixture = Fixture::new(&options());
+        fixture.rng = Rng::new(seed);
         for _ in 0..60 {
             fixture.settle(Load::Busy);
             for _ in 0..2 {
@@ -479,67 +480,46 @@ fn deleting_small_keys_does_not_rewrite_large_neighbours() {
 }
 
 #[test]
-fn range_deletion_in_rollback_mode_rewrites_no_sst() {
-    let mut fixture = Fixture::new(&Options { format: Format::Fjall, ..options() });
-    for round in 0..10 {
-        fixture.put(round * 100..(round + 1) * 100);
-    }
-    let written = fixture.written_bytes();
-    fixture.flush(Some(range(150..850)), BTreeMap::new());
-    assert!(fixture.written_bytes() - written < 10 * PAIR_BYTES);
-    assert_eq!(fixture.runs().bottom().slices.len(), 4);
-    fixture.check();
-}
-
-#[test]
 fn index_memory_is_bounded_after_the_limit_is_lowered() {
-    for format in [Format::Slices, Format::NEWEST] {
-        let options = Options { format, cache_bytes: 0, ..options() };
-        let mut fixture = Fixture::new(&options);
-        fixture.put(0..10_000);
-        let Fixture { lsm, dir, .. } = fixture;
-        drop(lsm);
+    let options = Options { cache_bytes: 0, ..options() };
+    let mut fixture = Fixture::new(&options);
+    fixture.put(0..10_000);
+    let Fixture { lsm, dir, .. } = fixture;
+    drop(lsm);
 
-        let used_under = |index_bytes| {
-            let options = Options { index_bytes, ..options.clone() };
-            let lsm = Lsm::open(&Environment::real(), dir.path(), &options).unwrap();
-            for number in (0..10_000).step_by(50) {
-                assert!(lsm.snapshot().unwrap().get(CF, &key(number)).unwrap().is_some());
-            }
-            lsm.statistics().cache_bytes
-        };
-        assert!(used_under(1 << 30) > 40_000);
-        assert!(used_under(8_000) <= 8_000, "{format:?}");
-    }
+    let used_under = |index_bytes| {
+        let options = Options { index_bytes, ..options.clone() };
+        let lsm = Lsm::open(&Environment::real(), dir.path(), &options).unwrap();
+        for number in (0..10_000).step_by(50) {
+            assert!(lsm.snapshot().unwrap().get(CF, &key(number)).unwrap().is_some());
+        }
+        lsm.statistics().cache_bytes
+    };
+    assert!(used_under(1 << 30) > 40_000);
+    assert!(used_under(8_000) <= 8_000);
 }
 
 #[test]
-fn upgrade_converts_legacy_ssts_one_at_a_time() {
-    for format in [Format::Fjall, Format::Slices] {
-        let options = Options { format, compression: Compression::Auto, ..options() };
-        let mut fixture = Fixture::new(&options);
-        fixture.put(0..1_000);
-        fixture.put_random(1_000);
-        let tables = |fixture: &Fixture| fixture.lsm.statistics().tables.unwrap()[CF as usize];
-        let before = tables(&fixture);
-        assert_eq!(before.legacy_ssts, before.ssts);
-        assert_eq!(fixture.lsm.snapshot().unwrap().sequence(), 0);
+fn ssts_with_a_stale_key_are_rewritten_one_at_a_time() {
+    let mut fixture = Fixture::new(&options());
+    fixture.put(0..1_000);
+    fixture.put_random(1_000);
+    let tables = |fixture: &Fixture| fixture.lsm.statistics().tables.unwrap()[CF as usize];
+    let before = tables(&fixture);
 
-        fixture.lsm.finalize_upgrade(Format::Compressed).unwrap();
-        drop(fixture.lsm);
-        let clock = Arc::new(runtime::sim::SimClock::new(Duration::ZERO));
-        let env = Environment { clock: clock.clone(), ..Environment::real() };
-        fixture.lsm = Lsm::open(&env, fixture.dir.path(), &options).unwrap();
+    drop(fixture.lsm);
+    let [[_, keyring, _], _] = encryption::testing::rotations();
+    let clock = Arc::new(runtime::sim::SimClock::new(Duration::ZERO));
+    let env = Environment { clock: clock.clone(), ..Environment::real() };
+    fixture.lsm = Lsm::open(&env, fixture.dir.path(), &Options { keyring, ..options() }).unwrap();
 
-        for remaining in (0..before.ssts).rev() {
-            fixture.settle(Load::Quiet);
-            assert_eq!(tables(&fixture).legacy_ssts, remaining);
-            fixture.check();
-            clock.advance(Duration::from_secs(1));
-        }
-        assert!(fixture.lsm.statistics().disk_bytes < before.file_bytes / 5);
-        fixture.reopen().check();
+    for remaining in (0..before.ssts).rev() {
+        fixture.settle(Load::Quiet);
+        assert_eq!(tables(&fixture).stale_key_ssts, remaining);
+        fixture.check();
+        clock.advance(Duration::from_secs(1));
     }
+    fixture.reopen().check();
 }
 
 #[test]
@@ -579,20 +559,13 @@ fn wide_steps_clean_up_scattered_ranges_together() {
 }
 
 #[test]
-fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
-    let mut fixture =
-        Fixture::new(&Options { format: Format::Slices, sst_bytes: 1 << 20, ..options() });
-    fixture.put(0..1_000);
-    let size = |fixture: &Fixture| fixture.lsm.approximate_size(CF, &range(100..600)).unwrap();
-    let before = size(&fixture);
-    let summaries = files(&fixture.dir.path().join("summaries"));
-    let intact = fs::read(&summaries[0]).unwrap();
-    fs::write(&summaries[0], &intact[..100]).unwrap();
+fn orphans_are_deleted() {
+    let fixture = Fixture::loaded(10);
     let orphan = fixture.dir.path().join("tables/default/999");
     fs::write(&orphan, "partial").unwrap();
-    let fixture = fixture.reopen();
-    assert_eq!((size(&fixture), fs::read(&summaries[0]).unwrap()), (before, intact));
+    let mut fixture = fixture.reopen();
     assert!(!orphan.exists());
+    fixture.check();
 }
 
 #[test]
@@ -648,14 +621,12 @@ fn files_of_other_engines_are_set_aside() {
 
 #[test]
 fn missing_manifest_is_corruption() {
-    for (lost, format) in [("MANIFEST", Format::NEWEST), ("MANIFEST", Format::Fjall)] {
-        let Fixture { lsm, dir, .. } = Fixture::loaded(10);
-        drop(lsm);
-        fs::remove_file(dir.path().join(lost)).unwrap();
-        let error = Lsm::open(&Environment::real(), dir.path(), &Options { format, ..options() })
-            .unwrap_err();
-        assert!(matches!(&error, Error::Corrupt { path, .. } if path.ends_with(lost)), "{error}");
-    }
+    let Fixture { lsm, dir, .. } = Fixture::loaded(10);
+    drop(lsm);
+    let manifest = dir.path().join("MANIFEST");
+    fs::remove_file(&manifest).unwrap();
+    let error = Lsm::open(&Environment::real(), dir.path(), &options()).unwrap_err();
+    assert!(matches!(&error, Error::Corrupt { path, .. } if *path == manifest), "{error}");
 }
 
 #[test]

@@ -9,13 +9,12 @@ use types::{Bytes, KeyRange, key::successor};
 
 use super::{
     files::Files,
-    legacy,
     run::Slice,
     sst::{self, Codec, Identity, PacedFile},
     summary::{Sampler, Summary},
     table::{Entry, Properties, TableRecord},
 };
-use crate::{ColumnFamily, Compression, Error, Format, Result, pacer::Class};
+use crate::{ColumnFamily, Compression, Error, Result, pacer::Class};
 
 /// A description of the SSTs to write.
 #[derive(Clone, Copy, Debug)]
@@ -62,19 +61,14 @@ pub(super) fn write_tables(
     entries: &mut dyn Iterator<Item = Result<Entry>>,
 ) -> Result<Vec<Slice>> {
     let descriptors = &files.caches.descriptors;
-    let is_legacy = files.format() < Format::Compressed;
     let mut entries = entries.peekable();
     let mut slices = Vec::<Slice>::new();
 
     while entries.peek().is_some() {
         let id = files.next_number();
-        let written = if is_legacy {
-            write_legacy(files, output, id, &mut entries)
-        } else {
-            write_current(files, output, id, &mut entries)
-        };
-        let (record, summary) =
-            written.inspect_err(|_| descriptors.remove_unused(&files.path(output.cf, id)))?;
+        let path = files.path(output.cf, id);
+        let written = write_table(files, output, id, path.clone(), &mut entries);
+        let (record, summary) = written.inspect_err(|_| descriptors.remove_unused(&path))?;
 
         let slice = Slice::whole(files.add(output.cf, record)?);
         slice.table.warm_up(summary)?;
@@ -84,7 +78,7 @@ pub(super) fn write_tables(
         slices.push(slice);
     }
 
-    if !is_legacy && !slices.is_empty() {
+    if !slices.is_empty() {
         sync_table_dir(files, output.cf)?;
     }
     Ok(slices)
@@ -97,7 +91,7 @@ pub(super) fn sync_table_dir(files: &Files, cf: ColumnFamily) -> Result<()> {
     synced.map_err(|error| Error::io("directory fsync", dir, error))
 }
 
-/// A writer of one SST in the current format. The caller must delete an unfinished file.
+/// A writer of one SST. The caller must delete an unfinished file.
 pub(super) struct SstWriter {
     identity: Identity,
     pub(super) path: PathBuf,
@@ -106,8 +100,12 @@ pub(super) struct SstWriter {
 }
 
 impl SstWriter {
-    pub(super) fn create(files: &Files, output: Output, id: u64) -> Result<SstWriter> {
-        let path = files.path(output.cf, id);
+    pub(super) fn create(
+        files: &Files,
+        output: Output,
+        id: u64,
+        path: PathBuf,
+    ) -> Result<SstWriter> {
         let failed = |error| Error::io("SST write", &path, error);
         files.vacate(&path).map_err(failed)?;
         let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
@@ -144,8 +142,7 @@ impl SstWriter {
             builder.finish(&summary).map_err(|error| Error::io("SST write", &path, error))?;
 
         let size = summary.total();
-        let properties = Some(Arc::new(Properties {
-            is_legacy: false,
+        let properties = Arc::new(Properties {
             range: KeyRange::new(contents.first_key, successor(&contents.last_key)),
             file_bytes,
             data_blocks,
@@ -155,51 +152,26 @@ impl SstWriter {
             sequence_max: contents.sequence_max,
             key_id,
             file_id,
-        }));
-        Ok((TableRecord { id, bytes: size.bytes, properties, ..TableRecord::default() }, summary))
+        });
+        Ok((TableRecord { id, bytes: size.bytes, properties }, summary))
     }
 }
 
-fn write_current(
+/// Writes the next entries to one SST at `path`, until it has the size that `output` asks for.
+pub(super) fn write_table(
     files: &Files,
     output: Output,
     id: u64,
+    path: PathBuf,
     entries: impl Iterator<Item = Result<Entry>>,
 ) -> Result<(TableRecord, Summary)> {
-    let mut writer = SstWriter::create(files, output, id)?;
+    let mut writer = SstWriter::create(files, output, id, path)?;
     for entry in entries {
         if writer.add(entry?)? >= output.sst_bytes {
             break;
         }
     }
     writer.finish()
-}
-
-fn write_legacy(
-    files: &Files,
-    output: Output,
-    id: u64,
-    entries: impl Iterator<Item = Result<Entry>>,
-) -> Result<(TableRecord, Summary)> {
-    let path = files.path(output.cf, id);
-    let failed = |error| legacy::write_error(&path, error);
-    let mut builder =
-        legacy::Builder::create(&path, id, &files.caches.legacy.load()).map_err(failed)?;
-
-    let mut contents = Contents::default();
-    for entry in entries {
-        let entry = entry?;
-        let bytes = contents.add(&entry, &path)?;
-        builder.add(entry).map_err(failed)?;
-        if bytes >= output.sst_bytes {
-            break;
-        }
-    }
-    let checksum = builder.finish().map_err(failed)?;
-
-    let summary = contents.sampler.finish(&contents.last_key);
-    let bytes = summary.total().bytes;
-    Ok((TableRecord { id, checksum, bytes, ..TableRecord::default() }, summary))
 }
 
 /// A description of the entries of an unfinished SST.
@@ -232,8 +204,7 @@ impl Contents {
     }
 }
 
-/// Returns the error for keys that are out of order. This need not be a bug: a compaction can read
-/// such keys from a legacy SST, whose checksums do not detect a block in the wrong place.
+/// Returns the error for keys that are out of order.
 fn unsorted(path: &Path) -> Error {
     let detail = "the keys to write are not ascending; an input SST may be corrupt".to_owned();
     Error::Corrupt { path: path.to_owned(), detail }

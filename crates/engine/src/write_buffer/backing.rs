@@ -4,7 +4,7 @@
 //! Every transactional read checks for a lock first, and usually finds none. The backing engine
 //! holds few locks: only those of transactions that were in flight when the buffer was last
 //! drained. With these keys indexed in memory, a lookup of an unlocked key does not have to search
-//! the memtables and SSTs. If a very large transaction creates too many locks to index, the index
+//! the SSTs. If a very large transaction creates too many locks to index, the index
 //! is disabled until a compaction has removed most of them.
 
 use std::{collections::BTreeSet, sync::Arc};

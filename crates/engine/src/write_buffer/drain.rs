@@ -136,10 +136,8 @@ impl Core {
                 drained.map(|drained| self.free_drained(drained))
             }
             Task::RefreshBacking => self.refresh_backing(),
-            Task::Flush if self.engine.survives_full_disk() || self.has_space_to_flush() => {
-                self.flush()
-            }
-            Task::Flush | Task::Wait(_) => Ok(()),
+            Task::Flush => self.flush(),
+            Task::Wait(_) => Ok(()),
         })
     }
 
@@ -279,13 +277,11 @@ impl Core {
         self.persist(|engine| engine.flush())
     }
 
-    /// Returns true if the disk has enough free space for a flush. With RocksDB, a flush writes
-    /// the buffered changes to the WAL, and then writes both those changes and the existing
-    /// memtables to SSTs. Running out of space during a flush would poison RocksDB.
+    /// Returns true if the disk has enough free space for a flush, and for the writes that arrive
+    /// meanwhile.
     pub(super) fn has_space_to_flush(&self) -> bool {
         let (capacity, available) = self.env.fs.space(&self.dir);
-        let buffered = self.inspect(Writer::buffered_bytes);
-        let needed = 2 * buffered + self.engine.statistics().memory_bytes;
+        let needed = 2 * self.inspect(Writer::buffered_bytes);
         let reserve = (limits::DISK_LAST_RESERVE_BYTES / 2).min(capacity / 8);
         capacity == 0 || available >= needed + reserve
     }

@@ -1,4 +1,4 @@
-//! Runs the contract suite against every engine compiled into this build.
+//! Runs the contract suite against both engines.
 
 use std::sync::Arc;
 
@@ -17,32 +17,27 @@ engine_contract!(memory, Memory(MemoryEngine::new()));
 engine_contract!(memory_with_row_cache, Memory(MemoryEngine::with_row_cache(64 << 10)));
 engine_contract!(memory_with_journal, Memory(MemoryEngine::with_journal()));
 
-/// An on-disk engine in a temporary directory.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+/// The LSM engine in a temporary directory.
 struct Disk {
     dir: tempfile::TempDir,
-    kind: engine::Kind,
     options: engine::Options,
 }
 
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 impl Disk {
-    fn new(kind: engine::Kind, configure: impl FnOnce(&mut engine::Options)) -> Disk {
+    fn new(configure: impl FnOnce(&mut engine::Options)) -> Disk {
         let mut options = engine::Options::default();
         configure(&mut options);
-        Disk { dir: tempfile::tempdir().unwrap(), kind, options }
+        Disk { dir: tempfile::tempdir().unwrap(), options }
     }
 }
 
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 impl Subject for Disk {
     fn open(&self) -> Arc<dyn Engine> {
-        engine::open(self.kind, &self.dir.path().join("engine"), &self.options).unwrap()
+        engine::open(engine::Kind::Lsm, &self.dir.path().join("engine"), &self.options).unwrap()
     }
 }
 
 /// Shrinks the buffers, SSTs and caches, to force constant flushes, compactions and cache misses.
-#[cfg(feature = "fjall")]
 fn shrink(options: &mut engine::Options) {
     options.memtable_bytes = 32 << 10;
     options.sst_bytes = 128 << 10;
@@ -50,53 +45,20 @@ fn shrink(options: &mut engine::Options) {
     options.row_cache_bytes = 64 << 10;
 }
 
-#[cfg(feature = "fjall")]
-engine_contract!(lsm, Disk::new(engine::Kind::Lsm, |_| {}));
-#[cfg(feature = "fjall")]
+engine_contract!(lsm, Disk::new(|_| {}));
 engine_contract!(
     small_lsm,
-    Disk::new(engine::Kind::Lsm, |options| {
+    Disk::new(|options| {
         shrink(options);
         options.index_bytes = 0;
         options.block_bytes = 256;
         options.worker_threads = 5;
     })
 );
-#[cfg(feature = "fjall")]
-engine_contract!(
-    small_lsm_with_rollback,
-    Disk::new(engine::Kind::Lsm, |options| {
-        shrink(options);
-        options.format = engine::Format::Fjall;
-    })
-);
-
-#[cfg(feature = "fjall")]
 engine_contract!(
     small_encrypted_lsm,
-    Disk::new(engine::Kind::Lsm, |options| {
+    Disk::new(|options| {
         shrink(options);
         options.keyring = encryption::Keyring::ephemeral();
-    })
-);
-
-#[cfg(feature = "rocksdb")]
-engine_contract!(rocksdb, Disk::new(engine::Kind::RocksDb, |_| {}));
-#[cfg(feature = "rocksdb")]
-engine_contract!(
-    small_rocksdb,
-    Disk::new(engine::Kind::RocksDb, |options| {
-        options.memtable_bytes = 32 << 10;
-        options.cache_bytes = 64 << 10;
-        options.compression = engine::Compression::Lz4;
-    })
-);
-#[cfg(feature = "rocksdb")]
-engine_contract!(
-    small_buffered_rocksdb,
-    Disk::new(engine::Kind::RocksDb, |options| {
-        options.write_buffer_bytes = 8 << 10;
-        options.memtable_bytes = 32 << 10;
-        options.row_cache_bytes = 0;
     })
 );

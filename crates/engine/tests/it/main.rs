@@ -2,6 +2,5 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod contract;
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod disk;
 mod memory;

@@ -6,9 +6,7 @@ use std::{
     time::Duration,
 };
 
-use config::{
-    ApiModeSource, Compression, Config, EngineKind, Machine, StartError, SyncMode, bytes,
-};
+use config::{ApiModeSource, Compression, Config, Machine, StartError, SyncMode, bytes};
 use encryption::DirKeys;
 use engine::{
     Engine, Kind,
@@ -19,9 +17,7 @@ use raftstore::{snapshot::Snapshots, store::DiskSpace};
 use rpc::process::{Process, blocking};
 use runtime::{Fs, file_guard, platform::Fallback, real::RealFs, sim::SimFs};
 use storage::{StoreIdent, identity};
-use types::{
-    Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
-};
+use types::{Code, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex};
 
 use super::resources::{StoreResources, stores_on_disk};
 use super::{
@@ -32,7 +28,7 @@ use super::{
 use crate::{
     scheduler_client::{ClusterState, SchedulerClient},
     start_error,
-    workers::{engine_upgrade, key_rotation::KeyRotation},
+    workers::key_rotation::KeyRotation,
 };
 
 /// How long a stopping store waits for its jobs. A job on a hung disk must not block the shutdown.
@@ -305,17 +301,8 @@ async fn open_engine(
     options: engine::Options,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<(DataDir, DirKeys)>), StartError> {
     let path = disk.dir.clone();
-    let kind = match config.storage.engine {
-        EngineKind::Memory => Kind::Memory,
-        EngineKind::Lsm => Kind::Lsm,
-        EngineKind::RocksDb => Kind::RocksDb,
-    };
-    let has_level = cluster.level > FeatureLevel::FIRST || scheduler.is_bootstrapped().await?;
-    let format = engine_upgrade::initial_format(has_level.then_some(cluster.level));
-    let options = engine::Options { format, ..options };
-
-    if kind == Kind::Memory {
-        let empty = engine::open(kind, &path, &options)?;
+    if config.is_in_memory() {
+        let empty = engine::open(Kind::Memory, &path, &options)?;
         let engine = Arc::clone(memory.engine.get_or_init(|| empty));
         let ident = match identity::load(&*engine).map_err(start_error::from_storage)? {
             Some(found) => found.ident,
@@ -324,13 +311,9 @@ async fn open_engine(
         return Ok((engine, ident, None));
     }
 
-    // RocksDB and the SST writer of older formats bypass `Fs`.
-    if kind == Kind::Lsm && (!has_level || cluster.level >= FeatureLevel::COMPRESSION) {
-        disk.hold_released_space();
-    }
     // The process's file system waits for a descriptor, but the engine can close an SST instead.
     let dirs = Arc::clone(process.files.dirs());
-    let mut engine_fs = disk.wrap(process.files.wrap(dirs.clone(), engine_file_kind));
+    let mut engine_fs = disk.wrap(process.files.wrap(dirs, engine_file_kind));
     let delay = config.storage.test_read_delay;
     if !delay.is_zero() {
         tracing::warn!(?delay, "SST reads are artificially delayed by storage.test-read-delay");
@@ -341,12 +324,21 @@ async fn open_engine(
         });
     }
 
-    // Opening the engine can take seconds, because it may have to replay a WAL.
+    let expected = Expected {
+        role: Role::Store,
+        cluster_id: Some(cluster.cluster_id),
+        api_mode: Some(cluster.api),
+    };
+
+    // A migration can rewrite all data, and so take hours.
     let fs = disk.wrap(process.fs.clone());
     let disk = Arc::clone(disk);
     let masters = config.master_keys()?;
     let (locked, keys, engine) = blocking(move || {
-        let mut locked = LockedDir::lock_with_keys(fs, &path, &masters)?;
+        let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), &path, &masters)?;
+        // A directory that this store cannot use must stay as it is.
+        locked.check(&expected)?;
+        migrate::needs_migration(&*fs, &path)?;
         if let Err(error) = disk.prepare_start() {
             tracing::warn!(%error, "failed to release reserved disk space");
         }
@@ -355,10 +347,8 @@ async fn open_engine(
 
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
-        // RocksDB opens its own files, and must not follow the name into another directory.
-        let stable_path = (kind == Kind::RocksDb).then(|| dirs.stable_path(&path)).flatten();
-        let engine_path = stable_path.as_ref().unwrap_or(&path).join("engine");
-        let engine = engine::open_on(&engine_fs, kind, &engine_path, &options)?;
+        migrate::run(&engine_fs, &mut locked, &options)?;
+        let engine = engine::open_on(&engine_fs, Kind::Lsm, &path.join("engine"), &options)?;
         Ok::<_, StartError>((locked, keys, engine))
     })
     .await?;
@@ -370,27 +360,14 @@ async fn open_engine(
     // Initialize a new directory.
     if locked.is_new() {
         let ident = identity_for_new_dir(&*engine, scheduler, cluster, locked.path()).await?;
-        let owner = Owner::Store { id: ident.store_id, engine: kind };
+        let owner = Owner::Store { id: ident.store_id, engine: Kind::Lsm };
         // Write the FORMAT file last, because it marks the directory as fully initialized.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
-        let fs = process.fs.clone();
-        let created = Arc::clone(&engine);
-        let dir = blocking(move || {
-            let dir = locked.create(identity)?;
-            engine::finalize_upgrade(&dir, &*fs, &*created, format)?;
-            Ok::<_, engine::Error>(dir)
-        })
-        .await?;
+        let dir = blocking(move || locked.create(identity)).await?;
         return Ok((engine, ident, Some((dir, keys))));
     }
 
-    // An existing directory must match the engine, the cluster and its API mode.
-    let expected = Expected {
-        role: Role::Store { engine: Some(kind) },
-        cluster_id: Some(cluster.cluster_id),
-        api_mode: Some(cluster.api),
-    };
-    let dir = blocking(move || locked.open(&expected)).await?;
+    let dir = locked.open(&expected)?;
     let Some(found) = identity::load(&*engine).map_err(start_error::from_storage)? else {
         let message = format!(
             "data directory {} is marked as initialized, but its engine is empty",
@@ -428,7 +405,6 @@ async fn new_identity(
 /// Returns the engine options for a disk of `capacity` bytes.
 fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     let resources = config.engine_resources(Machine::processors()).for_disk(capacity);
-    let memtable_bytes = resources.write_buffer.0;
     let compression = match config.storage.compression {
         Compression::Lz4 => engine::Compression::Lz4,
         Compression::Zstd => engine::Compression::Zstd,
@@ -449,16 +425,12 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
         index_bytes: config.memory.indexes().0,
-        memtable_bytes,
+        memtable_bytes: resources.write_buffer.0,
         sst_bytes: resources.sst.0,
         compression,
         nowait_reads: config.storage.nowait_reads,
         open_files: open_files.try_into().unwrap_or(u16::MAX),
         worker_threads: resources.compaction_threads,
-        // Buffered writes are lost in a crash, which is safe because they are replayed from the
-        // Raft log.
-        write_buffer_bytes: memtable_bytes,
-        sst_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
         ..engine::Options::default()
     }
 }

@@ -8,10 +8,7 @@ use std::{io, sync::Arc};
 use runtime::file_guard::{Outcomes, Source, write_back};
 
 use super::Files;
-use crate::{
-    Format,
-    lsm::table::{Table, read_error},
-};
+use crate::lsm::table::{Table, read_error};
 
 /// The SSTs per check. Each costs two system calls of about a microsecond, and a store with 100,000
 /// SSTs needs 13 checks.
@@ -65,9 +62,6 @@ impl Files {
         let Some(named) = named.filter(|named| named.len == table.file_bytes()) else {
             return Ok(false);
         };
-        if table.properties.is_legacy {
-            return Ok(true);
-        }
 
         let descriptors = &self.caches.descriptors;
         let Some(open) = descriptors.peek(table.record.id) else {
@@ -101,13 +95,12 @@ impl Files {
         }
 
         let descriptors = &self.caches.descriptors;
-        let open = descriptors.peek(table.record.id).filter(|file| {
-            !table.properties.is_legacy && file.len().is_ok_and(|len| len == table.file_bytes())
-        });
+        let open = descriptors
+            .peek(table.record.id)
+            .filter(|file| file.len().is_ok_and(|len| len == table.file_bytes()));
         let Some(source) = table.pinned().map(Source::Memory).or(open.as_deref().map(Source::Open))
         else {
-            // In rollback mode, the engine cannot replace corrupt data.
-            if !table.is_damaged() && self.format() >= Format::Slices {
+            if !table.is_damaged() {
                 *budget = budget.saturating_sub(REPAIR_BYTES_MIN);
                 table.report(read_error(table.path(), io::ErrorKind::NotFound.into()));
             }

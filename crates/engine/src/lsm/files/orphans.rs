@@ -11,10 +11,7 @@ use types::sometimes;
 use super::{Files, NUMBER_MAX};
 use crate::{
     Error, Result,
-    lsm::{
-        legacy::SUMMARIES_DIR,
-        table::{Table, read_error},
-    },
+    lsm::table::{Table, read_error},
 };
 
 /// Release 0.5.0 gave this name to a manifest that it replaced with that of another engine.
@@ -24,9 +21,8 @@ impl Files {
     /// Reports the SSTs that have no file, and finds the orphans. Sets those aside if the manifest
     /// is evidently not theirs.
     pub(in crate::lsm) fn reconcile(&self) -> Result<()> {
-        let summaries_dir = self.dir.join(SUMMARIES_DIR);
         let mut orphans = BTreeSet::new();
-        for dir in self.table_dirs.iter().chain([&summaries_dir]) {
+        for dir in &self.table_dirs {
             let listed = self.fs().create_dir_all(dir).and_then(|()| self.fs().list(dir));
             orphans.extend(listed.map_err(|error| Error::io("listing of SSTs", dir, error))?);
         }
@@ -41,22 +37,15 @@ impl Files {
                     return Err(error);
                 }
             }
-            // Summary files are plaintext, so an encrypted engine deletes them all.
-            if let Some(path) = table.summary_path().filter(|_| !self.caches.keyring.is_enabled()) {
-                orphans.remove(path);
-            }
         }
 
         for path in orphans {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            if !name.bytes().all(|byte| byte.is_ascii_digit()) {
                 continue;
             }
 
-            if path.starts_with(&summaries_dir) {
-                // A summary can be computed again from its SST.
-                self.fs().remove(&path).map_err(cleanup_error(&path))?;
-            } else if is_suspect {
+            if is_suspect {
                 self.set_aside(&path).map_err(cleanup_error(&path))?;
             } else {
                 // No new SST may take the name of an orphan that is still there.
@@ -93,7 +82,7 @@ impl Files {
     /// Keeps a file that has replaced an open SST from being deleted in its place.
     pub(super) fn rescue_replacement(&self, table: &Table) -> io::Result<()> {
         let open = self.caches.descriptors.peek(table.record.id);
-        match open.filter(|_| !table.properties.is_legacy).map(|file| file.stat()) {
+        match open.map(|file| file.stat()) {
             Some(Ok(open)) if self.fs().stat(table.path())?.is_some_and(|it| it.id != open.id) => {
                 self.vacate(table.path())
             }

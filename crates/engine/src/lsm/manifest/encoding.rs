@@ -1,4 +1,4 @@
-//! Encodes and decodes manifests. docs/internals/formats.md describes both versions.
+//! Encodes and decodes manifests. docs/internals/formats.md describes the format.
 
 use std::sync::Arc;
 
@@ -10,17 +10,12 @@ use types::{
 };
 
 use super::{Manifest, SliceRecord};
-use crate::{
-    Format,
-    lsm::table::{Properties, TableRecord},
-};
+use crate::lsm::table::{Properties, TableRecord};
 
-const LEGACY_VERSION: u8 = 1;
 const VERSION: u8 = 2;
 
 /// The tags of the items of a run.
 const UNCHANGED_SLICES: u8 = 0;
-const SLICE_OF_LEGACY_SST: u8 = 1;
 const SLICE_OF_SST: u8 = 2;
 const SLICE_OF_ENCRYPTED_SST: u8 = 3;
 
@@ -54,90 +49,68 @@ impl Checkpoint {
 pub(super) fn encode(manifest: &Manifest, checkpoint: &Checkpoint) -> Vec<u8> {
     let mut payload = Writer::new();
     payload.u64(checkpoint.number);
-    encode_record(VERSION, payload, manifest, |payload, mut run| {
-        while let Some(slice) = run.first() {
-            if let Some((position, count)) = checkpoint.find(run) {
-                payload.u8(UNCHANGED_SLICES).u64(position as u64).u64(count as u64);
-                run = &run[count..];
-            } else {
-                encode_slice(payload, slice);
-                run = &run[1..];
-            }
-        }
-    })
-}
-
-/// Encodes a manifest for [`Format::Slices`].
-pub(super) fn encode_legacy(manifest: &Manifest) -> Vec<u8> {
-    encode_record(LEGACY_VERSION, Writer::new(), manifest, |payload, run| {
-        for slice in run {
-            encode_legacy_slice(payload, slice);
-        }
-    })
-}
-
-fn encode_record(
-    version: u8,
-    mut payload: Writer,
-    manifest: &Manifest,
-    encode_run: impl Fn(&mut Writer, &[SliceRecord]),
-) -> Vec<u8> {
     for cf in &manifest.0 {
         payload.bytes(cf.table_dir.as_bytes()).u64(cf.runs.len() as u64);
         for run in &cf.runs {
-            payload.u64(run.len() as u64);
-            encode_run(&mut payload, run);
+            encode_run(&mut payload, run, checkpoint);
         }
     }
 
     let mut record = Vec::new();
-    codec::put_record(&mut record, version, &payload.finish());
+    codec::put_record(&mut record, VERSION, &payload.finish());
     record
 }
 
-fn encode_legacy_slice(payload: &mut Writer, (table, range): &SliceRecord) {
-    payload.u64(table.id).u64((table.checksum >> 64) as u64).u64(table.checksum as u64);
-    payload.u64(table.bytes).bytes(&range.start).bytes(&range.end);
+fn encode_run(payload: &mut Writer, mut run: &[SliceRecord], checkpoint: &Checkpoint) {
+    payload.u64(run.len() as u64);
+    while let Some(slice) = run.first() {
+        if let Some((position, count)) = checkpoint.find(run) {
+            payload.u8(UNCHANGED_SLICES).u64(position as u64).u64(count as u64);
+            run = &run[count..];
+        } else {
+            encode_slice(payload, slice);
+            run = &run[1..];
+        }
+    }
 }
 
-fn encode_slice(payload: &mut Writer, slice: &SliceRecord) {
-    let (table, _) = slice;
-    let properties = table.properties.as_ref().expect("an SST in use must have properties");
-    let tag = match properties.key_id {
-        _ if properties.is_legacy => SLICE_OF_LEGACY_SST,
-        KeyId::PLAINTEXT => SLICE_OF_SST,
-        _ => SLICE_OF_ENCRYPTED_SST,
-    };
-    payload.u8(tag);
-    encode_legacy_slice(payload, slice);
+/// Encodes a slice with its tag.
+pub fn encode_slice(payload: &mut Writer, (table, range): &SliceRecord) {
+    let properties = &table.properties;
+    let is_encrypted = properties.key_id != KeyId::PLAINTEXT;
+    payload.u8(if is_encrypted { SLICE_OF_ENCRYPTED_SST } else { SLICE_OF_SST });
 
-    payload.u64(table.seqno_base).bytes(&properties.range.start).bytes(&properties.range.end);
+    // The three zeros are unused fields.
+    payload.u64(table.id).u64(0).u64(0).u64(table.bytes);
+    payload.bytes(&range.start).bytes(&range.end).u64(0);
+
+    payload.bytes(&properties.range.start).bytes(&properties.range.end);
     payload.u64(properties.file_bytes).u64(properties.data_blocks);
     payload.u64(properties.values).u64(properties.tombstones);
     payload.u64(properties.largest_entry).u64(properties.sequence_max);
-    if tag == SLICE_OF_ENCRYPTED_SST {
+    if is_encrypted {
         payload.u32(properties.key_id.0).u64(properties.file_id);
     }
 }
 
-/// Returns a manifest's format, the number of its checkpoint, and its remaining fields.
-pub(super) fn header(record: &[u8]) -> Result<(Format, u64, Reader<'_>), DecodeError> {
+/// Returns the number of a manifest's checkpoint, and its remaining fields.
+pub(super) fn header(record: &[u8]) -> Result<(u64, Reader<'_>), DecodeError> {
     let (version, payload, _) = codec::get_record(record)?;
     let mut fields = Reader::new(payload);
     match version {
-        LEGACY_VERSION => Ok((Format::Slices, 0, fields)),
-        VERSION => Ok((Format::Compressed, fields.u64()?, fields)),
+        VERSION => Ok((fields.u64()?, fields)),
+        ..VERSION => Err(DecodeError::Invalid("manifest version")),
         _ => Err(DecodeError::NewerKind("a manifest")),
     }
 }
 
 pub(super) fn decode(record: &[u8], checkpoint: &Checkpoint) -> Result<Manifest, DecodeError> {
-    let (format, _, mut fields) = header(record)?;
+    let (_, mut fields) = header(record)?;
     let mut manifest = Manifest::default();
     for cf in &mut manifest.0 {
         cf.table_dir = fields.text()?;
         for _ in 0..fields.u64()? {
-            cf.runs.push(decode_run(&mut fields, format, checkpoint)?);
+            cf.runs.push(decode_run(&mut fields, checkpoint)?);
         }
     }
     fields.finish().map(|()| manifest)
@@ -145,14 +118,9 @@ pub(super) fn decode(record: &[u8], checkpoint: &Checkpoint) -> Result<Manifest,
 
 fn decode_run(
     fields: &mut Reader<'_>,
-    format: Format,
     checkpoint: &Checkpoint,
 ) -> Result<Vec<SliceRecord>, DecodeError> {
     let len = fields.u64()? as usize;
-    if format < Format::Compressed {
-        return (0..len).map(|_| decode_legacy_slice(fields)).collect();
-    }
-
     let mut run = Vec::new();
     while run.len() < len {
         match fields.u8()? {
@@ -162,28 +130,28 @@ fn decode_run(
                 let slices = checkpoint.slices.get(position..end);
                 run.extend_from_slice(slices.ok_or(DecodeError::Invalid("checkpoint position"))?);
             }
-            tag @ (SLICE_OF_LEGACY_SST | SLICE_OF_SST | SLICE_OF_ENCRYPTED_SST) => {
-                run.push(decode_slice(fields, tag)?);
-            }
-            _ => return Err(DecodeError::NewerKind("an SST")),
+            tag => run.push(decode_slice(fields, tag)?),
         }
     }
     Ok(run)
 }
 
-fn decode_legacy_slice(fields: &mut Reader<'_>) -> Result<SliceRecord, DecodeError> {
-    let id = fields.u64()?;
-    let checksum = u128::from(fields.u64()?) << 64 | u128::from(fields.u64()?);
-    let table = TableRecord { id, checksum, bytes: fields.u64()?, ..TableRecord::default() };
-    Ok((table, KeyRange::new(fields.owned()?, fields.owned()?)))
-}
+/// Decodes a slice whose `tag` has been read.
+pub fn decode_slice(fields: &mut Reader<'_>, tag: u8) -> Result<SliceRecord, DecodeError> {
+    let is_encrypted = match tag {
+        SLICE_OF_SST => false,
+        SLICE_OF_ENCRYPTED_SST => true,
+        ..SLICE_OF_SST => return Err(DecodeError::Invalid("SST format")),
+        _ => return Err(DecodeError::NewerKind("an SST")),
+    };
 
-fn decode_slice(fields: &mut Reader<'_>, tag: u8) -> Result<SliceRecord, DecodeError> {
-    let is_encrypted = tag == SLICE_OF_ENCRYPTED_SST;
-    let (mut table, range) = decode_legacy_slice(fields)?;
-    table.seqno_base = fields.u64()?;
-    table.properties = Some(Arc::new(Properties {
-        is_legacy: tag == SLICE_OF_LEGACY_SST,
+    let id = fields.u64()?;
+    let _unused = fields.take(16)?;
+    let bytes = fields.u64()?;
+    let range = KeyRange::new(fields.owned()?, fields.owned()?);
+    let _unused = fields.u64()?;
+
+    let properties = Arc::new(Properties {
         range: KeyRange::new(fields.owned()?, fields.owned()?),
         file_bytes: fields.u64()?,
         data_blocks: fields.u64()?,
@@ -193,14 +161,14 @@ fn decode_slice(fields: &mut Reader<'_>, tag: u8) -> Result<SliceRecord, DecodeE
         sequence_max: fields.u64()?,
         key_id: if is_encrypted { KeyId(fields.u32()?) } else { KeyId::PLAINTEXT },
         file_id: if is_encrypted { fields.u64()? } else { 0 },
-    }));
-    Ok((table, range))
+    });
+    Ok((TableRecord { id, bytes, properties }, range))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsm::CfManifest;
+    use crate::lsm::manifest::CfManifest;
 
     fn number(number: u64) -> Vec<u8> {
         number.to_be_bytes().to_vec()
@@ -215,8 +183,7 @@ mod tests {
     }
 
     fn sample() -> Manifest {
-        let table =
-            TableRecord { id: 7, checksum: 1 << 64 | 2, bytes: 3, ..TableRecord::default() };
+        let table = TableRecord { id: 7, bytes: 3, ..TableRecord::default() };
         let runs = vec![vec![], vec![(table, KeyRange::new("a", "b"))]];
         let mut manifest = Manifest::default();
         manifest.0[0] = CfManifest { table_dir: "t".to_owned(), runs };
@@ -224,30 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn legacy_encoding_matches_golden_bytes() {
-        let default_cf = [
-            text(b't'), // SST directory
-            number(2),  // runs
-            number(0),  // slices of the bottom run
-            number(1),  // slices of the upper run
-            number(7),  // SST ID
-            number(1),  // checksum, high half
-            number(2),  // checksum, low half
-            number(3),  // size
-            text(b'a'), // start key
-            text(b'b'), // end key
-        ];
-        let payload = [default_cf.concat(), vec![0; 3 * 12]].concat();
-
-        let encoded = encode_legacy(&sample());
-        assert_eq!(codec::get_record(&encoded).unwrap(), (1, &payload[..], encoded.len()));
-        assert_eq!(decode_complete(&encoded).unwrap(), sample());
-    }
-
-    #[test]
     fn encoding_refers_to_checkpoint_and_matches_golden_bytes() {
         let properties = Arc::new(Properties {
-            is_legacy: false,
             range: KeyRange::new("a", "z"),
             file_bytes: 11,
             data_blocks: 12,
@@ -258,8 +203,8 @@ mod tests {
             ..Properties::default()
         });
         let slice = |id| {
-            let properties = Some(properties.clone());
-            (TableRecord { id, bytes: 10, properties, ..TableRecord::default() }, KeyRange::all())
+            let properties = properties.clone();
+            (TableRecord { id, bytes: 10, properties }, KeyRange::all())
         };
         let mut manifest = sample();
         manifest.0[0].runs = vec![(0..1_000).map(slice).collect()];
@@ -283,7 +228,7 @@ mod tests {
 
     #[test]
     fn every_bit_flip_and_truncation_is_rejected() {
-        let intact = encode_legacy(&sample());
+        let intact = sample().encode();
         for bit in 0..intact.len() * 8 {
             let mut corrupted = intact.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);

@@ -261,27 +261,3 @@ fn corrupt_metadata_is_fatal() {
     let env = Environment { fs: Arc::new(fs), ..Environment::real() };
     assert!(matches!(Lsm::open(&env, Path::new(DIR), &options()), Err(Error::Corrupt { .. })));
 }
-
-#[test]
-fn corrupt_legacy_sst_is_only_fatal_in_rollback_mode() {
-    for format in [Format::Slices, Format::Fjall] {
-        let mut fixture = Fixture::new(&Options { format, ..options() });
-        fixture.put(0..50);
-        let path = fixture.runs().bottom().slices[0].table.path().to_owned();
-        fixture.put(50..100);
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[500] ^= 1;
-        fs::write(&path, bytes).unwrap();
-
-        fixture.lsm.scrub(u64::MAX).unwrap();
-        let snapshot = fixture.lsm.snapshot().unwrap();
-        let survives = format == Format::Slices;
-        assert_eq!(snapshot.corrupt_ranges(CF).len(), usize::from(survives));
-        assert_eq!(snapshot.get(CF, &key(0)).unwrap_err().is_corrupt_data(), survives);
-        assert_eq!(fixture.lsm.compact().is_ok(), survives);
-        if survives {
-            fixture.flush(Some(range(0..50)), BTreeMap::new());
-            fixture.check();
-        }
-    }
-}

@@ -7,7 +7,6 @@ use super::{
     faults::{DIR, Machine},
     *,
 };
-use crate::lsm::legacy::SUMMARIES_DIR;
 
 /// The first key of the tests. Its first seven bytes mark all their keys in a file.
 const FIRST: u64 = u64::from_be_bytes(*b"CANARY!\0");
@@ -128,28 +127,4 @@ fn wrong_key_changes_no_file_and_flipped_bit_is_corruption() {
     machine.scrub();
     assert!(!machine.engine.corrupt_ranges().is_empty());
     machine.check();
-}
-
-#[test]
-fn legacy_ssts_and_their_summaries_are_replaced() {
-    let sizes = Options { memtable_bytes: 1 << 20, sst_bytes: 1 << 20, ..options() };
-    let mut fixture = Fixture::new(&Options { format: Format::Slices, ..sizes.clone() });
-    fixture.put(0..400);
-    let summaries = fixture.dir.path().join(SUMMARIES_DIR);
-    drop(fixture.lsm);
-    fs::remove_file(&files(&summaries)[0]).unwrap();
-
-    let [[_, keyring, _], _] = rotations();
-    let options = Options { keyring, ..sizes };
-    let lsm = Lsm::open(&Environment::real(), fixture.dir.path(), &options).unwrap();
-    let mut fixture = Fixture { lsm, ..fixture };
-    for slice in fixture.runs().slices() {
-        slice.table.summary().unwrap();
-    }
-    assert_eq!(files(&summaries), [] as [PathBuf; 0], "a summary has plaintext keys");
-
-    fixture.settle(Load::Quiet);
-    fixture.check();
-    assert_eq!(fixture.lsm.statistics().stale_key_bytes, 0);
-    assert_eq!(files(&summaries), [] as [PathBuf; 0]);
 }

@@ -2,6 +2,10 @@
 
 use super::*;
 use crate::lsm::{invariants::check_invariants, run::Slice};
+use crate::lsm::{
+    manifest::{CfManifest, Manifest},
+    table::TableRecord,
+};
 
 /// Returns an engine with two SSTs in its bottom run, and their slices.
 fn two_ssts() -> (Fixture, [Slice; 2]) {
@@ -57,9 +61,6 @@ fn sst_must_fit_its_engine() {
     let (fixture, [slice, _]) = two_ssts();
     assert_violation(&fixture, ColumnFamily::Lock, vec![slice.clone()], "belongs to column family");
     assert_violation(&Fixture::new(&options()), CF, vec![slice], "unallocated");
-
-    fixture.lsm.core.files.set_format(Format::Slices);
-    assert!(fixture.lsm.check_invariants().unwrap_err().contains("too new"));
 }
 
 #[test]
@@ -71,7 +72,7 @@ fn invalid_manifest_fails_the_open_and_deletes_no_sst() {
     for records in [
         vec![second, first.clone()],
         vec![first.clone(), first.clone()],
-        vec![TableRecord { properties: Some(Arc::default()), ..first.clone() }],
+        vec![TableRecord { properties: Arc::default(), ..first.clone() }],
         vec![TableRecord { id: u64::MAX, ..first }],
     ] {
         write_manifest(dir.path(), "MANIFEST", records);
@@ -95,15 +96,13 @@ fn invalid_stage_is_discarded() {
 
 #[test]
 fn unsorted_input_of_an_sst_is_an_error() {
-    for format in [Format::Slices, Format::Compressed] {
-        let fixture = Fixture::new(&Options { format, ..options() });
+    let fixture = Fixture::new(&options());
 
-        // The two keys go to separate SSTs, and then to the same one.
-        for sst_bytes in [1, u64::MAX] {
-            let mut entries = [2, 1].into_iter().map(|n| Ok(put_entry(key(n), key(n), 1)));
-            let output = Output::upper(CF, sst_bytes);
-            let error = write_tables(&fixture.lsm.core.files, output, &mut entries).unwrap_err();
-            assert!(matches!(error, Error::Corrupt { .. }), "{error}");
-        }
+    // The two keys go to separate SSTs, and then to the same one.
+    for sst_bytes in [1, u64::MAX] {
+        let mut entries = [2, 1].into_iter().map(|n| Ok(put_entry(key(n), key(n), 1)));
+        let output = Output::upper(CF, sst_bytes);
+        let error = write_tables(&fixture.lsm.core.files, output, &mut entries).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { .. }), "{error}");
     }
 }
