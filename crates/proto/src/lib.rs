@@ -48,7 +48,7 @@ pub use request_quota::{
 };
 pub use response_quota::ResponseQuota;
 pub use serve::{ResponseFuture, ServerOptions, streaming as serve_streaming};
-pub use wire::{Rest, Streamed, Wire, frame, prefixed};
+pub use wire::{Rest, Streamed, Wire, frame};
 
 macro_rules! include_proto {
     ($package:literal) => {

@@ -260,7 +260,7 @@ pub(crate) fn parts<T: Item>(number: u8, items: Vec<T>) -> Box<dyn Iterator<Item
 
 /// Returns a buffer with the gRPC prefix for a message of `length` bytes, and enough capacity to
 /// append the message.
-pub fn prefixed(length: usize) -> Vec<u8> {
+pub(crate) fn prefixed(length: usize) -> Vec<u8> {
     prefixed_with_capacity(length, length)
 }
 

@@ -152,10 +152,7 @@ impl StoreConfig {
     pub fn set_timing(&mut self, unit: Duration, heartbeat: u32, election: u32) {
         let ticks = |units| StoreConfig::ticks(unit.saturating_mul(units));
 
-        // A promise may end one tick early. With the same settings, a leader of release 0.2.0 relies
-        // on all but one `unit` of it.
-        let promise = ticks(election.saturating_sub(1)).saturating_add(1);
-        let election = ticks(election).max(promise).clamp(ELECTION_TICKS_MIN, ELECTION_TICKS_MAX);
+        let election = ticks(election).clamp(ELECTION_TICKS_MIN, ELECTION_TICKS_MAX);
 
         self.core.election_ticks = election;
         self.core.heartbeat_ticks =

@@ -17,7 +17,7 @@ pub struct StoreMessage {
     /// The sender's region epoch, or 0/0 if the sender is uninitialized.
     pub epoch: RegionEpoch,
     /// The number of ticks for which the sender's peers grant no vote after they have heard from a
-    /// leader. The store fills it in when it emits the message. Releases up to 0.2.0 send 0.
+    /// leader. The store fills it in when it emits the message.
     pub promise_ticks: u32,
     /// The message payload.
     pub body: MessageBody,
@@ -50,14 +50,11 @@ pub enum MessageBody {
     Wake,
     /// A store-level liveness signal. It replaces the Raft heartbeats of all hibernated regions.
     Ping,
-    /// A ping that also renews the leases of hibernated leaders. Earlier releases receive it as a
-    /// [`MessageBody::Ping`].
+    /// A ping that also renews the leases of hibernated leaders.
     Renew(Renewal),
-    /// A store-level report that the sender is impaired or has recovered. Earlier releases receive
-    /// it as a [`MessageBody::Ping`].
+    /// A store-level report that the sender is impaired or has recovered.
     Status(StoreStatus),
-    /// A store-level request to return a tick count, which measures the round trip. Earlier
-    /// releases receive it as a [`MessageBody::Ping`].
+    /// A store-level request to return a tick count, which measures the round trip.
     Echo(Echo),
     /// The response to [`MessageBody::Echo`].
     EchoResponse(Echo),

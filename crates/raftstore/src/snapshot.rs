@@ -28,7 +28,7 @@ use engine::Engine;
 use raft::{Snapshot, SnapshotMeta};
 use runtime::Fs;
 use types::{
-    Bytes, ClusterLevel, Region, RegionId,
+    Bytes, Region, RegionId,
     codec::{DecodeError, Reader, Writer},
     sync::Mutex,
 };
@@ -54,8 +54,7 @@ pub struct Descriptor {
     pub region: Region,
     /// The index and term of the last entry that the snapshot includes.
     pub applied: ApplyState,
-    /// The size of the snapshot's records. It may be an estimate from
-    /// [`FeatureLevel::STREAMED_SNAPSHOTS`](types::FeatureLevel::STREAMED_SNAPSHOTS) on.
+    /// The size of the snapshot's records. It is only an estimate for a large snapshot.
     pub bytes: u64,
 }
 
@@ -103,7 +102,6 @@ pub struct Snapshots {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     engine: Arc<dyn Engine>,
-    level: ClusterLevel,
     stage_bytes_min: u64,
     /// The generated snapshots that the store may still send.
     generated: Arc<Mutex<BTreeMap<SnapshotId, send::Pinned>>>,
@@ -143,7 +141,6 @@ impl Snapshots {
             fs,
             dir: dir.to_owned(),
             engine,
-            level: ClusterLevel::default(),
             stage_bytes_min: STAGE_BYTES_MIN,
             generated: Arc::default(),
             incoming: Arc::default(),
@@ -153,12 +150,6 @@ impl Snapshots {
         };
         snapshots.recover()?;
         Ok(snapshots)
-    }
-
-    /// Sets the cluster's feature level. By default, every release can receive the snapshots.
-    #[must_use]
-    pub fn with_level(self, level: ClusterLevel) -> Snapshots {
-        Snapshots { level, ..self }
     }
 
     /// Sets the size from which snapshots are received as SSTs, and have an estimated size.

@@ -211,7 +211,7 @@ pub fn store_from_proto(store: metapb::Store) -> Store {
 /// appended, because clients match on it.
 pub fn with_remedy(message: &str, code: Code) -> String {
     let entry = code.entry();
-    let text = format!("{message} [{code}]; try: {}", entry.remedy);
+    let text = format!("{}; try: {}", code.tag(message), entry.remedy);
     if entry.alias.is_empty() { text } else { format!("{text} ({})", entry.alias) }
 }
 

@@ -68,8 +68,6 @@ dyn_service! {
     DynPd for Pd in pdpb;
     is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse,
     alloc_id(AllocIdRequest) -> AllocIdResponse,
-    bootstrap(BootstrapRequest) -> BootstrapResponse,
-    put_store(PutStoreRequest) -> PutStoreResponse,
     get_store(GetStoreRequest) -> GetStoreResponse,
     get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse,
     get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse,

@@ -2,7 +2,6 @@
 
 use types::{
     ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError, RegionId, TimeStamp,
-    catalogue::Subcode,
 };
 
 /// The result of a storage operation.
@@ -97,16 +96,20 @@ pub enum Error {
     #[error("region {0} is not prepared for the flashback")]
     FlashbackNotPrepared(RegionId),
     /// The cluster is a standby, and the write has no fencing token.
-    #[error("{}", Subcode::ReadOnlyStandby.tag(
+    #[error(
         "cannot write: this cluster is a read-only standby; write to the primary, or fail over \
          with `tinykv restore DIR --promote`"
-    ))]
+    )]
     Standby,
     /// The write has the fencing token of an earlier follower of the standby.
-    #[error("{}", Subcode::ReadOnlyStandby.tag(
-        "cannot write: another follower or a promotion has taken over the standby"
-    ))]
+    #[error("cannot write: another follower or a promotion has taken over the standby")]
     StaleStandbyToken,
+    /// A read has exceeded the store's time limit. A smaller read may succeed.
+    #[error("{0}")]
+    ReadTimeout(String),
+    /// A response has exceeded the store's memory quota. A smaller read may succeed.
+    #[error("{0}")]
+    ResponseTooLarge(String),
     /// A request field is missing or conflicts with another field.
     #[error("{0}")]
     InvalidRequest(String),
@@ -145,6 +148,8 @@ impl Error {
             | Error::KeyTooLarge { .. }
             | Error::ValueTooLarge { .. }
             | Error::FlashbackNotPrepared(_)
+            | Error::ReadTimeout(_)
+            | Error::ResponseTooLarge(_)
             | Error::InvalidRequest(_) => ErrorClass::Invalid,
         }
     }
@@ -168,7 +173,9 @@ impl Error {
             Error::ClusterMismatch { .. } => Code::ClusterMismatch,
             Error::ApiVersionMismatch { .. } => Code::ApiVersionMismatch,
             Error::KeyspacePrefix { .. } => Code::KeyspacePrefix,
-            Error::Standby | Error::StaleStandbyToken => Code::InvalidRequest,
+            Error::Standby | Error::StaleStandbyToken => Code::ReadOnlyStandby,
+            Error::ReadTimeout(_) => Code::ReadTimeout,
+            Error::ResponseTooLarge(_) => Code::ResponseTooLarge,
             Error::TtlNotEnabled => Code::TtlNotEnabled,
             Error::UnknownColumnFamily(_) => Code::UnknownColumnFamily,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,

@@ -22,8 +22,8 @@ use types::{
 use self::versions::FromLog;
 use crate::{command::Command, layout::Layout};
 
-/// The entry that tells feeds to scan a whole region after `UnsafeDestroyRange`. It changes nothing
-/// in any version of tinykv, and the TTL sweep never proposes it.
+/// The entry that tells feeds to scan a whole region after `UnsafeDestroyRange`. It changes no key,
+/// and the TTL sweep never proposes it.
 pub(crate) const DESTROY_MARKER: Command = Command::RemoveExpired { now_ms: 0, keys: Vec::new() };
 
 /// The work that a store has done for change feeds.
@@ -120,7 +120,7 @@ impl PageReader<'_> {
                 page
             }
             // The digest at `since` does not cover the erased versions. Changing it makes consumers
-            // of every release reset the range.
+            // reset the range.
             FromLog::Erased => {
                 let page = self.scan(key_mode, None)?;
                 let scanned = page.scanned.map(|digest| digest + Digest(1));

@@ -265,10 +265,8 @@ mod tests {
     fn registration_state_survives_crash_and_matches_golden_bytes() {
         let engine = MemoryEngine::with_journal();
         assert_eq!(load_registration_state(&engine).unwrap(), None);
-        let mut registration = RegistrationState {
-            level: types::FeatureLevel::INCARNATIONS,
-            ..RegistrationState::default()
-        };
+        let mut registration =
+            RegistrationState { level: types::FeatureLevel(2), ..RegistrationState::default() };
         registration.propose(0x0a);
         registration.confirm();
         registration.propose(0x0b);

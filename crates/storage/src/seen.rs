@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(
             &meta_key(RegionId(0), SEEN_TIMESTAMP)[..],
             [0, 0, 0, 0, 0, 0, 0, 0, 0x13],
-            "the key must use region ID 0, which older binaries skip"
+            "the key must use region ID 0, which belongs to no region"
         );
         let encoded = encode(TimeStamp(0x0102));
         let (version, payload, _) = codec::get_record(&encoded).unwrap();

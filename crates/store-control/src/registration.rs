@@ -1,19 +1,19 @@
 //! A store's registration state: the cluster's feature level and the incarnations of the store's
 //! data. The scheduler uses incarnations to detect a store that starts from a stale copy of its
-//! data (see [`types::standing`]).
+//! data (see [`types::incarnation`]).
 
 use std::time::Duration;
 
 use engine::Engine;
 use storage::{Error, identity};
-use types::{ClusterLevel, FeatureLevel, Incarnation, RegistrationState, limits};
+use types::{FeatureLevel, Incarnation, RegistrationState, limits};
 
 /// The state that a store reports to the scheduler when it registers or renews its registration.
 #[derive(Clone, Debug)]
 pub struct Registration {
-    level: ClusterLevel,
-    /// The persisted state, or `None` while the cluster's feature level does not support
-    /// incarnations.
+    /// The highest feature level that the store has seen.
+    level: FeatureLevel,
+    /// The persisted state, or `None` if the store has never saved one.
     state: Option<RegistrationState>,
     /// The send time of the last renewal that confirmed a new incarnation.
     renewed_at: Duration,
@@ -28,12 +28,7 @@ impl Registration {
     pub fn load(engine: &dyn Engine, level: FeatureLevel) -> Result<Registration, Error> {
         let state = identity::load_registration_state(engine)?;
         let level = state.as_ref().map_or(level, |state| level.max(state.level));
-        Ok(Registration { level: ClusterLevel::new(level), state, renewed_at: Duration::ZERO })
-    }
-
-    /// Returns the highest feature level that the store has seen.
-    pub fn level(&self) -> &ClusterLevel {
-        &self.level
+        Ok(Registration { level, state, renewed_at: Duration::ZERO })
     }
 
     /// Returns the persisted state to send to the scheduler.
@@ -58,20 +53,14 @@ impl Registration {
             || (!self.is_pending() && now >= self.renewed_at + limits::INCARNATION_INTERVAL)
     }
 
-    /// Starts and persists a new incarnation with the given random `number`. Does nothing if the
-    /// feature level does not support incarnations.
+    /// Starts and persists a new incarnation with the given random `number`.
     ///
     /// # Errors
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
-        let level = self.level.get();
-        if level >= FeatureLevel::INCARNATIONS {
-            let mut state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
-            state.propose(number);
-            identity::save_registration_state(engine, &state)?;
-            self.state = Some(state);
-        }
-        Ok(())
+        let mut state = self.state.clone().unwrap_or_default();
+        state.propose(number);
+        self.save(engine, state)
     }
 
     /// Persists a feature level that was just raised, so that a lost scheduler can be rebuilt at
@@ -80,12 +69,7 @@ impl Registration {
     /// # Errors
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn save_level(&mut self, engine: &dyn Engine) -> Result<(), Error> {
-        let level = self.level.get();
-        assert!(level >= FeatureLevel::INCARNATIONS, "a raised level should be above the first");
-        let state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
-        identity::save_registration_state(engine, &state)?;
-        self.state = Some(state);
-        Ok(())
+        self.save(engine, self.state.clone().unwrap_or_default())
     }
 
     /// Records that the scheduler accepted the registration, which confirms any pending
@@ -95,7 +79,10 @@ impl Registration {
         if let Some(state) = &mut self.state {
             state.confirm();
         }
-        self.level.raise(level)
+
+        let is_raised = level > self.level;
+        self.level = self.level.max(level);
+        is_raised
     }
 
     /// Records that the scheduler accepted the renewal sent at `sent_at`. If an incarnation was
@@ -106,5 +93,34 @@ impl Registration {
             self.renewed_at = sent_at;
         }
         self.on_registered(level)
+    }
+
+    /// Persists `state` with the current feature level.
+    fn save(&mut self, engine: &dyn Engine, state: RegistrationState) -> Result<(), Error> {
+        let state = RegistrationState { level: self.level, ..state };
+        identity::save_registration_state(engine, &state)?;
+        self.state = Some(state);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::MemoryEngine;
+
+    use super::*;
+
+    #[test]
+    fn persisted_level_follows_the_scheduler_and_never_decreases() {
+        let engine = MemoryEngine::new();
+        let start_at = |level| {
+            let mut registration = Registration::load(&engine, level).unwrap();
+            registration.begin_incarnation(&engine, 1).unwrap();
+            identity::load_registration_state(&engine).unwrap().unwrap().level
+        };
+
+        assert_eq!(start_at(FeatureLevel(5)), FeatureLevel(5));
+        assert_eq!(start_at(FeatureLevel::OLDEST), FeatureLevel::OLDEST);
+        assert_eq!(start_at(FeatureLevel(5)), FeatureLevel::OLDEST);
     }
 }

@@ -45,10 +45,7 @@ use rpc::{
 };
 use runtime::blocking;
 use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
-use types::{
-    ApiMode, Bytes, ClusterLevel, Code, FeatureLevel, KeyMode, KeyRange, Region, RegionError,
-    RequestContext,
-};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, Region, RegionError, RequestContext};
 
 use crate::{
     kv::{
@@ -75,7 +72,6 @@ pub(crate) struct KvService {
     latency: RpcLatency,
     reads: Reads,
     feedback: Feedback,
-    level: ClusterLevel,
     detector: Option<DeadlockDetector>,
     channels: Arc<Channels>,
     guard: Arc<GuardState>,
@@ -110,7 +106,6 @@ impl KvService {
     /// - `latency` holds the request latency histograms. The service's callers record into them.
     /// - `reads` runs long reads in the read pool.
     /// - `feedback` tracks the store's health.
-    /// - `level` is the cluster's feature level, which limits the formats that requests may write.
     pub(crate) fn new(
         storage: Storage,
         scheduler: SchedulerClient,
@@ -118,7 +113,6 @@ impl KvService {
         latency: RpcLatency,
         mut reads: Reads,
         feedback: Feedback,
-        level: ClusterLevel,
     ) -> KvService {
         reads.views = Some(Arc::clone(storage.raft().views()));
         KvService {
@@ -128,7 +122,6 @@ impl KvService {
             latency,
             reads,
             feedback,
-            level,
             detector: None,
             channels: Arc::default(),
             guard: Arc::default(),
@@ -194,10 +187,6 @@ impl KvService {
     /// request lists, so any other key needs this check.
     pub(crate) fn may_access(&self, key: &[u8]) -> bool {
         self.limits().and_then(Limits::scope).is_none_or(|scope| scope.contains(key))
-    }
-
-    pub(crate) fn level(&self) -> FeatureLevel {
-        self.level.get()
     }
 
     pub(crate) fn detector(&self) -> Option<&DeadlockDetector> {
@@ -544,7 +533,7 @@ impl KvService {
         }
 
         // The call starts the deletion, so it must not be made before the future is polled.
-        let destroy = async { self.storage.unsafe_destroy_range(start, end, self.level()).await };
+        let destroy = async { self.storage.unsafe_destroy_range(start, end).await };
         match Box::pin(self.with_deletion_record(&range, destroy)).await {
             Err(error @ Error::Region(RegionError::ServerIsBusy { .. })) => {
                 UnsafeDestroyRangeResponse { error: errors::text(&error), ..Default::default() }

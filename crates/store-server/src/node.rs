@@ -46,7 +46,7 @@ use runtime::Rng;
 use storage::{ClusterClock, RaftHandle, Replication, Storage, StorageOptions};
 use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
 use transport::{Receiver, StoreTransport};
-use types::{ApiMode, ClusterId, ClusterLevel, Code, StoreId};
+use types::{ApiMode, ClusterId, Code, StoreId};
 
 use crate::{
     kv::{admission::Admission, latency::RpcLatency, reads::Reads, standby::WriteFence},
@@ -66,7 +66,7 @@ use crate::{
     start_error,
     task::boxed,
     workers::{
-        engine_upgrade, expiry, key_rotation::KeyRotation, lock_cleanup, mvcc_gc, scrub, seen_ts,
+        expiry, key_rotation::KeyRotation, lock_cleanup, mvcc_gc, scrub, seen_ts,
         throttle::Throttle,
     },
 };
@@ -145,7 +145,7 @@ impl StoreNode {
         let start_timestamp_s = process.clock.wall().as_secs();
         let opening =
             StoreData::open(config, nth, process, &scheduler, &cluster, memory, resources);
-        let mut data = opening.await?;
+        let data = opening.await?;
         let cluster_id = data.ident.cluster_id;
         let store_id = data.ident.store_id;
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
@@ -166,7 +166,7 @@ impl StoreNode {
             never = make_space_to_register(config, &data) => match never {},
         };
 
-        let base = settings::with_lock_defaults(config, registrar.initial_level());
+        let base = settings::with_lock_defaults(config, registrar.default_locks());
         let cluster_clock = addr.map(|_| Arc::new(ClusterClock::new(process.clock.clone())));
         let (live, fence) = scheduler.live_config(store_id, base, cluster_clock.as_deref()).await?;
         if addr.is_none() {
@@ -174,7 +174,6 @@ impl StoreNode {
             fence.check_writable().map_err(start_error::from_storage)?;
         }
         let config = &live.current();
-        data.snapshots = data.snapshots.with_level(registrar.level());
 
         let key_rotation = data.key_rotation(config);
         let admission = settings::admission(config, process);
@@ -216,15 +215,13 @@ impl StoreNode {
         tasks: &mut JoinSet<()>,
     ) -> Result<StoreNode, StartError> {
         let process = context.process;
-        let level = registrar.level();
         let (transport, transport_service) =
             context.new_transport(data.ident.cluster_id, &registrar);
         transport.accept_links(&ports.links);
 
         // Start the raftstore.
         let events = Arc::new(StoreEvents::new(&context));
-        if let Some(dir) = &data.dir {
-            engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
+        if data.dir.is_some() {
             tasks.spawn(boxed(engine_failure::watch(Arc::clone(&data.engine), process.clone())));
         }
         let engine_closed = data.engine_closed.clone();
@@ -254,8 +251,8 @@ impl StoreNode {
             log_upkeep(blocking(move || Ok::<_, StartError>(upkeep.flush_and_compact())).await?);
         }
 
-        context.serve(&ports, &storage, &level, &transport, transport_service, tasks);
-        context.spawn_workers(&storage, level, tasks);
+        context.serve(&ports, &storage, &transport, transport_service, tasks);
+        context.spawn_workers(&storage, tasks);
 
         // Startup has succeeded, so disarm the guard.
         unfinished.0 = None;
@@ -446,10 +443,9 @@ impl Context<'_> {
         let mut options = transport::Options::for_memory(bytes(self.config.memory.messages()));
         options.snapshot_bytes_per_second = self.config.server.snap_io_max_bytes_per_sec.0;
 
-        let level = registrar.level();
         let incarnation = registrar.incarnation();
         let addresses = Arc::new(self.scheduler.clone());
-        StoreTransport::new(cluster_id, self.meta.id, level, incarnation, addresses, options)
+        StoreTransport::new(cluster_id, self.meta.id, incarnation, addresses, options)
     }
 
     /// Starts the raftstore and its transport. Returns the storage layer and the locked data
@@ -542,7 +538,6 @@ impl Context<'_> {
         &self,
         ports: &Ports,
         storage: &Storage,
-        level: &ClusterLevel,
         transport: &Arc<StoreTransport>,
         transport_service: StoreTransportServer<Receiver>,
         tasks: &mut JoinSet<()>,
@@ -556,19 +551,19 @@ impl Context<'_> {
         let status =
             services::status(self, storage, &self.reads, latency.clone(), transport, tasks);
         if ports.addr.is_some() {
-            let kv = services::kv(self, storage, &self.reads, latency, level);
+            let kv = services::kv(self, storage, &self.reads, latency);
             tasks.spawn(boxed(lock_cleanup::run(
                 kv.clone(),
                 self.live.clone(),
                 self.process.clone(),
                 Arc::clone(&self.health.has_old_locks),
             )));
-            ports.gate.open(services::grpc(self, kv, level, transport_service, status.clone()));
+            ports.gate.open(services::grpc(self, kv, transport_service, status.clone()));
         }
         ports.status_gate.open(status);
     }
 
-    fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
+    fn spawn_workers(&self, storage: &Storage, tasks: &mut JoinSet<()>) {
         let &Context { config, process, ref live, ref scheduler, .. } = self;
         let throttle =
             || Throttle::new(live.clone(), self.admission.clone(), process.clock.clone());
@@ -582,7 +577,7 @@ impl Context<'_> {
             process.clone(),
         )));
         let admission = self.admission.clone();
-        tasks.spawn(boxed(seen_ts::run(storage.clone(), admission, level, process.clone())));
+        tasks.spawn(boxed(seen_ts::run(storage.clone(), admission, process.clone())));
         if self.dir.is_some() {
             let engine = Arc::clone(&self.engine);
             tasks.spawn(boxed(scrub::run(self.meta.id, engine, live.clone(), process.clone())));

@@ -184,7 +184,7 @@ impl SchedulerClient {
 
     /// Returns a client that can reach the scheduler leader. If the local scheduler member is not
     /// the leader, returns a remote client for the other members.
-    pub(super) fn leader_client(&self) -> Result<SchedulerClient> {
+    pub fn leader_client(&self) -> Result<SchedulerClient> {
         let SchedulerClient::Local(local) = self else { return Ok(self.clone()) };
         if !matches!(local.scheduler.check_leader(), Err(scheduler::Error::NotLeader { .. })) {
             return Ok(self.clone());
@@ -275,49 +275,7 @@ impl SchedulerClient {
         Ok(call_pd!(self.alloc_id(pdpb::AllocIdRequest { header: None, count: 1 })).id)
     }
 
-    /// Bootstraps the cluster with `store` as its first store. Returns false if another store has
-    /// already bootstrapped the cluster.
-    ///
-    /// PD's `Bootstrap` request can carry only one region, and that region must cover all keys.
-    /// Multiple initial regions are therefore reported afterwards as a split. If the split report
-    /// fails, the scheduler learns of the regions from their heartbeats.
-    pub(crate) async fn bootstrap(&self, store: &StoreMeta, regions: &[Region]) -> Result<bool> {
-        let region = match regions {
-            [region] => Some(region),
-            _ => None,
-        };
-        let request = pdpb::BootstrapRequest {
-            header: None,
-            store: Some(store_to_proto(store)),
-            region: region.map(convert::region_to_proto),
-        };
-
-        // `call_pd!` returns early on an error, and the block catches that error.
-        let result: Result<()> = async {
-            call_pd!(self.bootstrap(request));
-            Ok(())
-        }
-        .await;
-        match result {
-            Err(error) if error.code == Code::AlreadyBootstrapped => return Ok(false),
-            result => result?,
-        }
-
-        if region.is_none() && !regions.is_empty() {
-            self.report_batch_split(regions).await?;
-        }
-        Ok(true)
-    }
-
-    /// Registers `store`, or updates its address.
-    pub(crate) async fn put_store(&self, store: &StoreMeta) -> Result<()> {
-        let store = Some(store_to_proto(store));
-        call_pd!(self.put_store(pdpb::PutStoreRequest { header: None, store }));
-        Ok(())
-    }
-
-    /// Reports the highest IDs and timestamps that a store has seen. Does nothing if the scheduler
-    /// does not support this RPC.
+    /// Reports the highest IDs and timestamps that a store has seen.
     pub(crate) async fn report_seen(&self, store: StoreId, seen: &Seen) -> Result<()> {
         let mut request = convert::seen_to_proto(store, seen);
         request.clock_ms = Some(RealClock::new().wall_ms());
@@ -326,12 +284,9 @@ impl SchedulerClient {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.report_seen(request).await?;
             }
-            SchedulerClient::Remote(scheduler) => match scheduler.report_seen(request).await {
-                // PD and the first release of this scheduler do not implement the RPC.
-                Err(error) if error.code() == Code::Unsupported => {}
-                Err(error) => return Err(error.into()),
-                Ok(_) => {}
-            },
+            SchedulerClient::Remote(scheduler) => {
+                scheduler.report_seen(request).await?;
+            }
         }
         Ok(())
     }
@@ -415,13 +370,6 @@ impl SchedulerClient {
         Ok(stores.iter().filter(|store| store.state() == metapb::StoreState::Up).count())
     }
 
-    /// Returns the name and version of each store's binary, except for removed stores.
-    pub(crate) async fn store_binaries(&self) -> Result<Vec<(StoreId, String)>> {
-        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-        let stores = call_pd!(self.get_all_stores(request)).stores;
-        Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
-    }
-
     /// Returns the origin of the data in `range`.
     pub(crate) async fn history(&self, range: &types::KeyRange) -> Result<scheduler::History> {
         let request = internal::UpdateHistoryRequest {
@@ -435,11 +383,7 @@ impl SchedulerClient {
                 let request = internal::UpdateHistoryRequest { cluster_id, ..request };
                 local.internal.update_history(request).await?
             }
-            SchedulerClient::Remote(scheduler) => match scheduler.update_history(request).await {
-                // A restore warns that such a scheduler records nothing.
-                Err(error) if error.code() == Code::Unsupported => Default::default(),
-                response => response?,
-            },
+            SchedulerClient::Remote(scheduler) => scheduler.update_history(request).await?,
         };
         Ok(scheduler::History {
             source_ts: TimeStamp(response.source_ts),
@@ -447,7 +391,7 @@ impl SchedulerClient {
         })
     }
 
-    /// Records that a deletion of `range` runs during `period`. An older scheduler records nothing.
+    /// Records that a deletion of `range` runs during `period`.
     pub(crate) async fn record_deletion(
         &self,
         range: &types::KeyRange,
@@ -460,13 +404,13 @@ impl SchedulerClient {
         match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
-                Ok(local.internal.record_deletion(request).await.map(drop)?)
+                local.internal.record_deletion(request).await?;
             }
-            SchedulerClient::Remote(scheduler) => match scheduler.record_deletion(request).await {
-                Err(error) if error.code() == Code::Unsupported => Ok(()),
-                response => Ok(response.map(drop)?),
-            },
+            SchedulerClient::Remote(scheduler) => {
+                scheduler.record_deletion(request).await?;
+            }
         }
+        Ok(())
     }
 
     /// Returns the store that leads the first region, according to the scheduler.
@@ -539,9 +483,6 @@ impl SchedulerClient {
 
     /// Reports a store's resolved timestamp. The store has applied all commits at or below this
     /// timestamp.
-    ///
-    /// # Errors
-    /// Returns `Unsupported` if the scheduler is too old to implement this RPC.
     async fn report_resolved(&self, store: StoreId, ts: TimeStamp) -> Result<()> {
         call_pd!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
             header: None,
@@ -593,13 +534,7 @@ impl SchedulerClient {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.sync_safe_points(request).await?
             }
-            SchedulerClient::Remote(scheduler) => match scheduler.sync_safe_points(request).await {
-                // A scheduler without this RPC has no keyspace-level GC either.
-                Err(error) if error.code() == Code::Unsupported => {
-                    return Ok(self.gc_safe_point().await?.into());
-                }
-                response => response?,
-            },
+            SchedulerClient::Remote(scheduler) => scheduler.sync_safe_points(request).await?,
         };
 
         let keyspaces = response.keyspaces.into_iter().map(|(id, ts)| (id, TimeStamp(ts)));

@@ -1,7 +1,6 @@
 //! A store's background tasks.
 
 pub(crate) mod deadlock_detector;
-pub(crate) mod engine_upgrade;
 pub(crate) mod expiry;
 pub(crate) mod key_rotation;
 pub(crate) mod lock_cleanup;

@@ -160,8 +160,8 @@ impl Connection {
             return Ok(Disconnect::Broken(Status::unavailable(error.to_string()), start.elapsed()));
         }
 
-        // The store runs an earlier release, is behind an HTTP proxy, or has rejected the link. In
-        // the last case, the gRPC status gives the reason.
+        // The store is behind an HTTP proxy, or has rejected the link. In the second case, the gRPC
+        // status gives the reason.
         let mut client = StoreTransportClient::new(dial(address, &security).await?);
         let start = Instant::now();
         let status = client.messages(Batches::new(outbox, counters, hello)).await.err();
@@ -259,7 +259,7 @@ impl Stream for Batches {
             return Poll::Ready(None);
         }
         let mut payload = Vec::new();
-        wire::put_batch(&mut this.messages, &mut payload, wire::Encoding::Protobuf, &this.counters);
+        wire::put_batch(&mut this.messages, &mut payload, &this.counters);
         let crc32c = crc32c::crc32c(&payload);
         Poll::Ready(Some(MessageBatch {
             hello: this.hello.take(),

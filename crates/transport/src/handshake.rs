@@ -73,7 +73,7 @@ impl Shared {
     /// Builds the hello for a stream to the store `to`.
     pub(crate) fn hello(&self, to: StoreId) -> StreamHello {
         StreamHello {
-            version: wire::version(self.level.get()),
+            version: wire::VERSION,
             cluster_id: self.cluster.0,
             from_store: self.store_id.0,
             to_store: to.0,
@@ -93,12 +93,19 @@ impl Shared {
         };
         let StreamHello { version, cluster_id, from_store, to_store, incarnation } = hello;
 
-        let problem = if !wire::VERSIONS.contains(&version) {
-            let oldest = wire::VERSIONS.start();
-            let newest = wire::VERSIONS.end();
+        let problem = if version < wire::VERSION {
             format!(
-                "unsupported transport version {version}: this store supports versions {oldest} \
-                 to {newest}"
+                "store {from_store} is too old to run beside this store: it uses transport version \
+                 {version}, not {}; stop every node of the cluster, then start them all with the \
+                 new binary",
+                wire::VERSION
+            )
+        } else if version > wire::VERSION {
+            format!(
+                "store {from_store} uses transport version {version}, but this store supports only \
+                 version {}; upgrade store {}",
+                wire::VERSION,
+                self.store_id
             )
         } else if ClusterId(cluster_id) != self.cluster {
             format!(

@@ -52,7 +52,7 @@ use snapshot_log::SnapshotLog;
 use snapshots::Throttle;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
-use types::{ClusterId, ClusterLevel, Code, StoreId, limits, sync::RwLock};
+use types::{ClusterId, Code, StoreId, limits, sync::RwLock};
 
 pub use counters::{COUNTERS, Counter, Counters};
 #[cfg(feature = "manual-driver")]
@@ -133,7 +133,6 @@ pub struct StoreTransport {
 struct Shared {
     cluster: ClusterId,
     store_id: StoreId,
-    level: ClusterLevel,
     /// The incarnation of this store's data at process startup.
     incarnation: u64,
     remotes: RemoteStores,
@@ -170,13 +169,11 @@ impl StoreTransport {
     /// messages. The transport can send immediately, but messages that arrive before
     /// [`StoreTransport::start`] are dropped.
     ///
-    /// The cluster's feature `level` selects the protocol version, and `incarnation` identifies
-    /// this process to other stores. Must be called on the Tokio runtime that should run the
-    /// transport's tasks.
+    /// `incarnation` identifies this process to other stores. Must be called on the Tokio runtime
+    /// that should run the transport's tasks.
     pub fn new(
         cluster: ClusterId,
         store_id: StoreId,
-        level: ClusterLevel,
         incarnation: u64,
         addresses: Arc<dyn Addresses>,
         options: Options,
@@ -184,7 +181,6 @@ impl StoreTransport {
         let shared = Arc::new(Shared {
             cluster,
             store_id,
-            level,
             incarnation,
             remotes: RemoteStores::default(),
             options,

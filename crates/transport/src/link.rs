@@ -29,8 +29,8 @@ pub(crate) use send::{Sender, open};
 const PREFACE: &[u8; 24] = b"\xf7tinykv raft link v1\r\n\r\n";
 const _: () = assert!(PREFACE[0] == FIRST_BYTE);
 
-/// Allows the sender to use compact messages. A sender that does not know this byte takes it for the
-/// response to a ping, so the two ends need no feature level.
+/// A sender of release 0.5 uses compact messages only after this byte. This version always uses them,
+/// and takes the byte for the response to a ping.
 pub(crate) const ACCEPTS_COMPACT: u8 = 1;
 
 const HEADER_BYTES: usize = 12;

@@ -54,9 +54,7 @@ impl Pipe {
         }
 
         frames.clear();
-        link::put_frame(frames, 0, |out| {
-            wire::put_batch(messages, out, wire::Encoding::Compact, &sender.counters)
-        });
+        link::put_frame(frames, 0, |out| wire::put_batch(messages, out, &sender.counters));
         self.stream.write_all(frames).await.expect("the pipe should be open");
 
         let payload = self.link.batch().await.expect("the frame should be intact");

@@ -13,8 +13,6 @@
 
 mod compact;
 
-use std::ops::RangeInclusive;
-
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use proto::{
@@ -33,25 +31,14 @@ use rpc::convert::{
     self,
     raft_message::{raft_from_wire, raft_to_wire},
 };
-use types::{
-    FeatureLevel, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
-    TimeStamp,
-};
+use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp};
 
 use crate::{Counter, Counters, outbox::RETAINED_CAPACITY};
 
 pub(crate) use rpc::convert::raft_message::WireError;
 
-/// The supported protocol versions. Streams with any other version are rejected.
-pub(crate) const VERSIONS: RangeInclusive<u32> = 2..=3;
-
-/// Returns the protocol version to use in a cluster at feature level `level`.
-pub(crate) fn version(level: FeatureLevel) -> u32 {
-    match level {
-        FeatureLevel::FIRST => 2,
-        _ => 3,
-    }
-}
+/// The protocol version. Streams with any other version are rejected.
+pub(crate) const VERSION: u32 = 3;
 
 /// An upper bound on the size of a batch, excluding its largest message.
 pub(crate) const BATCH_OVERHEAD: usize = 3 * types::limits::TRANSPORT_BATCH_BYTES;
@@ -61,14 +48,6 @@ pub(crate) const BATCH_OVERHEAD: usize = 3 * types::limits::TRANSPORT_BATCH_BYTE
 const ZERO_COPY_PAYLOAD_MIN: usize = 8 << 10;
 
 type Result<T, E = WireError> = std::result::Result<T, E>;
-
-/// The encodings that a receiver understands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    Protobuf,
-    /// Protobuf and [`compact`] messages.
-    Compact,
-}
 
 /// Verifies `bytes` against the CRC32C checksum that the sender computed.
 pub(crate) fn check(bytes: &[u8], sent: u32) -> Result<()> {
@@ -139,14 +118,13 @@ pub(crate) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
 pub(crate) fn put_batch(
     messages: &mut Vec<StoreMessage>,
     payload: &mut Vec<u8>,
-    encoding: Encoding,
     counters: &Counters,
 ) {
     counters.add(Counter::Sent, messages.len() as u64);
     let start = payload.len();
     payload.reserve(messages.iter().map(weight).sum());
     for message in messages.iter_mut() {
-        if encoding == Encoding::Protobuf || !compact::put(message, payload) {
+        if !compact::put(message, payload) {
             let body = std::mem::replace(&mut message.body, StoreBody::Ping);
             put(StoreMessage { body, ..*message }, payload);
         }

@@ -1,7 +1,7 @@
 //! Benchmarks the MVCC cursor against a raw engine scan of the same data. The raw scan covers both
 //! the write records and the long values in the `default` column family.
 //!
-//! `cargo run --release -p txn --example scan -- [memory|fjall|rocksdb] [ROWS] [VALUE_BYTES]`
+//! `cargo run --release -p txn --example scan -- [ROWS] [VALUE_BYTES]`
 
 use std::{error::Error, hint::black_box, time::Duration};
 
@@ -14,11 +14,10 @@ const ROUNDS: usize = 5;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
-    let kind: Kind = args.next().as_deref().unwrap_or("fjall").parse()?;
     let rows: u64 = args.next().as_deref().unwrap_or("1000000").parse()?;
     let value_bytes: usize = args.next().as_deref().unwrap_or("64").parse()?;
     let dir = tempfile::tempdir()?;
-    let engine = engine::open(kind, dir.path(), &Options::default())?;
+    let engine = engine::open(Kind::Lsm, dir.path(), &Options::default())?;
     for first in (0..rows).step_by(1000) {
         let mut batch = WriteBatch::new();
         for row in first..rows.min(first + 1000) {
@@ -53,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     let medians: Vec<Duration> = times.iter_mut().map(|times| median(times)).collect();
-    println!("{kind}, {rows} rows with {value_bytes}-byte values, median of {ROUNDS} rounds:");
+    println!("{rows} rows with {value_bytes}-byte values, median of {ROUNDS} rounds:");
     for ((name, _), median) in scan_kinds.iter().zip(&medians) {
         let rate = rows as f64 / median.as_secs_f64() / 1e6;
         let ratio = medians[0].as_secs_f64() / median.as_secs_f64();

@@ -17,8 +17,7 @@ use crate::{
 
 /// The format version of ordinary locks.
 const VERSION: u8 = 1;
-/// The format version of flushed locks and shared locks, which require
-/// [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+/// The format version of flushed locks and shared locks.
 pub(crate) const EXTENDED_VERSION: u8 = 2;
 
 const HAS_SHORT_VALUE: u8 = 1;

@@ -91,8 +91,6 @@ pub enum ProblemKind {
     UnreportedRegions,
     /// An old transaction holds locks. It holds back the resolved timestamps of the listed regions.
     OldLocks,
-    /// The store runs a release without a prober.
-    NoProber,
     /// A problem that only a newer release knows.
     Unknown,
     /// For several seconds, the store has had a standing queue or has rejected requests.
@@ -119,7 +117,6 @@ impl ProblemKind {
         (ProblemKind::NoReport, "no_report"),
         (ProblemKind::UnreportedRegions, "unreported_regions"),
         (ProblemKind::OldLocks, "old_locks"),
-        (ProblemKind::NoProber, "no_prober"),
         (ProblemKind::Unknown, "unknown"),
         (ProblemKind::Overloaded, "overloaded"),
         (ProblemKind::MissingFiles, "missing_files"),
@@ -137,10 +134,9 @@ impl ProblemKind {
         ProblemKind::ALL[self as usize].1
     }
 
-    /// Returns true if the cluster still counts as healthy. Any client can hold a lock, and a
-    /// rolling upgrade waits for a healthy cluster while older stores remain.
+    /// Returns true if the cluster still counts as healthy, because any client can hold a lock.
     pub fn is_note(self) -> bool {
-        matches!(self, ProblemKind::OldLocks | ProblemKind::NoProber)
+        self == ProblemKind::OldLocks
     }
 }
 
@@ -178,7 +174,7 @@ impl Problem {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthReport {
-    /// The findings of the watchdog and the prober, or `None` if the store's release has neither.
+    /// The findings of the watchdog and the prober, or `None` if the store has not reported any yet.
     pub problems: Option<Vec<Problem>>,
     /// Which writes the free disk space allows.
     pub disk: DiskLevel,

@@ -46,10 +46,6 @@ pub struct RegistrationState {
     pub proposed: Vec<Incarnation>,
 }
 
-/// The former name of [`RegistrationState`].
-#[deprecated(note = "renamed to `RegistrationState`")]
-pub type Standing = RegistrationState;
-
 /// The result of comparing a store's incarnations with the scheduler's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {

@@ -26,10 +26,6 @@ pub enum ReplicaContents {
     Nothing,
 }
 
-/// The former name of [`ReplicaContents`].
-#[deprecated(note = "renamed to `ReplicaContents`")]
-pub use ReplicaContents as Holds;
-
 /// The persisted state of one peer on a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replica {
@@ -60,7 +56,7 @@ pub struct Inventory {
     pub store_id: StoreId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The cluster's feature level, or the first level if the store does not report it.
+    /// The cluster's feature level, or the default if the store has persisted none.
     pub level: FeatureLevel,
     /// The highest IDs and timestamps that the store has seen. The scheduler must not allocate them
     /// again.

@@ -192,7 +192,6 @@ impl Scenario for Clusters {
 
     fn start(&mut self) -> Verdict {
         if let Some(topology) = self.cluster.topology {
-            self.cluster.raise_level();
             for _ in 1..topology.stores {
                 self.cluster.add_store();
             }

@@ -185,7 +185,7 @@ impl Scenario for Etcd {
         let records = [
             Record::Created { cluster_id: ClusterId(1), api_mode: ApiMode::V1 },
             Record::Bootstrapped,
-            Record::LevelRaised(FeatureLevel::SCHEDULER_METADATA),
+            Record::LevelRaised(FeatureLevel::NEWEST),
         ];
         let core = Scheduler::recover(records, LogPosition(3)).expect("the records are consistent");
 

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::rc::Rc;
 
 use coprocessor::{Budget, Page};
-use types::{Bytes, KeyRange, parse::bytes::from_hex};
+use types::{Bytes, KeyRange};
 
 use crate::stored::Pairs;
 
@@ -39,7 +39,7 @@ impl Exchange {
 }
 
 pub(crate) fn exchanges() -> Vec<Exchange> {
-    let hex = |text: &str| from_hex(text).unwrap();
+    let hex = |text: &str| hex::decode(text).unwrap();
     let range = |text: &str| {
         let (start, end) = text.split_once('-').unwrap();
         KeyRange::new(hex(start), hex(end))

@@ -8,9 +8,7 @@
 //!                                       acknowledges
 //! ```
 //!
-//! Both regions must have their voters on the same stores, and likewise their learners. Stores
-//! below feature level 7 reject a `Begin` with learners when they apply it, so the scheduler requests
-//! such a merge only from that level on.
+//! Both regions must have their voters on the same stores, and likewise their learners.
 //!
 //! Every store, also that of a learner, acknowledges that it has durably applied `Begin` and the
 //! source's whole log. `Commit` therefore changes only metadata, and no entries move between the

@@ -25,7 +25,7 @@ impl Prefetch {
         let touch = |command: &Bytes| (self.touch)(command, &*snapshot);
         engine::prefetch(&self.commands, touch);
 
-        // The parallel reads omit large values, and RocksDB has none.
+        // The parallel reads omit large values.
         self.commands.iter().try_for_each(touch)
     }
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use engine::{Iter, Snapshot};
-use types::{Bytes, Cf, FeatureLevel, RegionId};
+use types::{Bytes, Cf, RegionId};
 
 use super::{
     Descriptor, Preemption, SnapshotId, Snapshots,
@@ -72,20 +72,19 @@ impl Snapshots {
         self.generated.lock().len()
     }
 
-    /// Returns the size of a snapshot. Earlier releases require the exact size, which takes a scan
-    /// of the whole region.
+    /// Estimates the size of a snapshot. The engine's estimate is too coarse for a small region, so
+    /// this scans up to `stage_bytes_min` of it.
     fn measure(&self, pinned: &Pinned) -> Result<u64> {
-        let may_estimate = self.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS;
         let range = &pinned.header.region.range;
         let sizes = Cf::ALL.map(|cf| self.engine.approximate_size(cf.into(), range));
         let estimate = sizes.into_iter().sum::<engine::Result<u64>>()?;
-        if may_estimate && estimate >= self.stage_bytes_min {
+        if estimate >= self.stage_bytes_min {
             return Ok(estimate);
         }
 
         let mut encoder = Encoder::new(pinned.clone());
         let mut bytes = 0;
-        while !(may_estimate && bytes >= self.stage_bytes_min)
+        while bytes < self.stage_bytes_min
             && let Some(record) = encoder.next_record()?
         {
             bytes += record.len() as u64;

@@ -69,8 +69,8 @@ impl Snapshots {
         stored.map(|(id, _)| (id.region, id.applied)).collect()
     }
 
-    /// Finds the received snapshots at startup. Deletes interrupted transfers, and the files that
-    /// earlier releases generated for sending.
+    /// Finds the received snapshots at startup. Deletes interrupted transfers, and the `made-`
+    /// files that a directory of an old release can still hold.
     pub(super) fn recover(&self) -> Result<()> {
         for path in self.fs.list(&self.dir).map_err(|error| io(&self.dir, error))? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();

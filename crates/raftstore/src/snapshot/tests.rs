@@ -7,7 +7,7 @@ use runtime::{
     Rng,
     sim::{SimClock, SimFs},
 };
-use types::{Cf, FeatureLevel, KeyRange, PeerId, codec};
+use types::{Cf, KeyRange, PeerId, codec};
 
 use super::*;
 use crate::{apply::Task, store::bootstrap};
@@ -59,7 +59,7 @@ fn sender(count: usize, value_bytes: usize) -> Snapshots {
     sender
 }
 
-/// Opens a store with the default engine.
+/// Opens a store with the LSM engine.
 fn receiver(fs: &SimFs, stage_bytes_min: u64) -> Snapshots {
     let fs = Arc::new(fs.clone());
     let clock = Arc::new(SimClock::new(Duration::ZERO));
@@ -91,8 +91,7 @@ fn assert_holds_nothing(snapshots: &Snapshots) {
 #[test]
 fn snapshot_from_a_full_disk_replaces_only_its_range() {
     for mode in [STAGED, FILE] {
-        let sender = sender(300, 1000).with_level(ClusterLevel::new(FeatureLevel::NEWEST));
-        let sender = sender.with_stage_bytes_min(mode);
+        let sender = sender(300, 1000).with_stage_bytes_min(mode);
         let receiver = receiver(&SimFs::new(), mode);
         put(&sender, Cf::Default, "a", "outside");
         put(&receiver, Cf::Default, "a", "outside");
@@ -120,14 +119,13 @@ fn snapshot_from_a_full_disk_replaces_only_its_range() {
 }
 
 #[test]
-fn size_is_exact_while_earlier_releases_may_receive_the_snapshot() {
-    let sender = sender(300, 1000).with_level(ClusterLevel::new(FeatureLevel(5)));
-    let (descriptor, bytes) = encode(&sender.with_stage_bytes_min(STAGED));
+fn size_of_a_small_snapshot_is_exact() {
+    let (descriptor, bytes) = encode(&sender(3, 10));
     assert_eq!(descriptor.bytes, bytes.len() as u64);
 }
 
 #[test]
-fn records_and_files_match_those_of_earlier_releases() {
+fn records_and_files_match_golden_bytes() {
     let mut header = Writer::new();
     header.u8(0).u64(5).u64(5);
     put_region(&mut header, &region());

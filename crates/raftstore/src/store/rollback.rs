@@ -10,8 +10,8 @@
 //! | scheduler | after the fsync | in memory | at registration, before the store opens |
 //! | other store | with each echo | in its engine | with each echo, from the first tick on |
 //!
-//! The mark has the encoding of a hard state and belongs to region 0, so that earlier releases keep
-//! it and ignore it.
+//! The mark has the encoding of a hard state and belongs to region 0, so that the log needs no
+//! record kind for it.
 
 use std::collections::BTreeMap;
 

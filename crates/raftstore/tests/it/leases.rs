@@ -309,32 +309,6 @@ fn lease_has_no_gap_across_writes_and_a_failed_follower() {
 }
 
 #[test]
-fn leader_has_no_lease_until_older_stores_are_upgraded() {
-    let mut scenario = Scenario::new(1);
-    scenario.messages.take();
-    scenario.cluster.add_filter(|_, _| true);
-    let run_without_promises = |scenario: &mut Scenario, ticks| {
-        for _ in 0..ticks * TICK {
-            scenario.cluster.advance_millisecond();
-            for mut message in scenario.messages.take() {
-                message.promise_ticks = 0;
-                scenario.cluster.input(message.to.store_id, Input::Message(Box::new(message)));
-            }
-        }
-    };
-
-    run_without_promises(&mut scenario, 20);
-    let token = scenario.cluster.get(scenario.leader, &scenario.region, "a", false);
-    run_without_promises(&mut scenario, 1);
-    assert_eq!(scenario.cluster.outcomes[&token], Outcome::Read(Some("1".into())));
-    assert!(!scenario.has_lease());
-
-    scenario.cluster.clear_filters();
-    scenario.run(130);
-    assert!(scenario.has_lease());
-}
-
-#[test]
 fn expired_promise_does_not_delay_later_restarts() {
     let mut scenario = Scenario::new(1);
     let [follower, _] = scenario.followers;

@@ -29,9 +29,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 use types::{
-    Bytes, RegionError,
-    catalogue::Subcode,
-    limits,
+    Bytes, RegionError, limits,
     sync::{Mutex, MutexGuard},
 };
 
@@ -501,7 +499,7 @@ fn too_large(bytes_max: usize) -> Error {
         "response exceeds the memory limit of {bytes_max} bytes for one response (memory.limit or \
          server.end-point-memory-quota): request less data at a time"
     );
-    Error::InvalidRequest(Subcode::ResponseTooLarge.tag(&message))
+    Error::ResponseTooLarge(message)
 }
 
 /// Returns the error for a request that timed out waiting for response memory.
@@ -585,6 +583,6 @@ mod tests {
         let Poll::Ready(Err(error)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
             panic!("a response larger than the quota should be rejected")
         };
-        assert!(matches!(error, Error::InvalidRequest(_)), "{error:?}");
+        assert!(matches!(error, Error::ResponseTooLarge(_)), "{error:?}");
     }
 }

@@ -70,8 +70,8 @@ impl Windows {
     }
 }
 
-/// Opens a bulk connection. An earlier release or an HTTP proxy rejects it. After any failure, the
-/// caller should open an ordinary connection, which also gives the better error.
+/// Opens a bulk connection. An HTTP proxy rejects it. After any failure, the caller should open an
+/// ordinary connection, which also gives the better error.
 pub async fn connect_bulk(address: &str, security: &Security) -> Option<Channel> {
     let dialer = Dialer::to(address, limits::TRANSPORT_DIAL_TIMEOUT, security).ok()?;
     let dialer = dialer.with_preface(BULK_PREFACE).with(|endpoint| {

@@ -14,7 +14,7 @@ use std::{
     fs,
     io::{self, ErrorKind, Read},
     os::{
-        fd::{AsFd, AsRawFd},
+        fd::AsFd,
         unix::{ffi::OsStrExt, fs::MetadataExt},
     },
     path::{Path, PathBuf},
@@ -74,14 +74,6 @@ impl AnchoredFs {
         let roots = self.roots.lock().clone();
         let locked = roots.iter().filter(|root| root.lock.strong_count() > 0);
         locked.filter_map(|root| Some((root.path.clone(), root.check().err()?))).collect()
-    }
-
-    /// Returns a path that always leads to the locked directory `dir`, for a library that opens its
-    /// own files. Returns `None` without `/proc`.
-    pub fn stable_path(&self, dir: &Path) -> Option<PathBuf> {
-        let (root, path) = self.find(dir)?;
-        let stable = PathBuf::from(format!("/proc/self/fd/{}", root.dir(&path).ok()?.as_raw_fd()));
-        stable.is_dir().then_some(stable)
     }
 
     /// Returns the root that contains `path`, and the absolute form of `path`.

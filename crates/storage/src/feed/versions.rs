@@ -140,7 +140,8 @@ impl PageReader<'_> {
         };
         let ts = history::visible_from(commit_ts, &write);
         if write.ingested_by.is_some() {
-            // A leader of release 0.1.0 can apply an ingest after a poll has passed its timestamp.
+            // A log can still hold an ingest that release 0.1.0 applied after a poll had passed its
+            // timestamp.
             let is_new = self
                 .poll
                 .position

@@ -29,7 +29,7 @@ impl Storage {
     }
 
     /// Appends the entry of the check `id` to a region's log, and waits until the leader has applied
-    /// it. The cluster must have [`types::FeatureLevel::CONSISTENCY_CHECK`].
+    /// it.
     ///
     /// # Errors
     ///

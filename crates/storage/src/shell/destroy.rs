@@ -10,7 +10,7 @@ use std::{
 
 use engine::{Engine, Snapshot};
 use raftstore::PeerView;
-use types::{Bytes, Cf, FeatureLevel, KeyRange, Region, key::RangeSet, sync::Mutex};
+use types::{Bytes, Cf, KeyRange, Region, key::RangeSet, sync::Mutex};
 
 use super::{
     Proposal, Storage,
@@ -46,12 +46,7 @@ struct Running(Arc<Destroys>, KeyRange);
 impl Storage {
     /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
     /// regions and key mode. An empty bound means unbounded. Does not pin the key mode.
-    pub fn unsafe_destroy_range(
-        &self,
-        start: Bytes,
-        end: Bytes,
-        level: FeatureLevel,
-    ) -> Proposal<()> {
+    pub fn unsafe_destroy_range(&self, start: Bytes, end: Bytes) -> Proposal<()> {
         let range = match self.prepare_destroy(&start, &end) {
             Ok(range) => range,
             Err(error) => return Proposal::rejected(error),
@@ -63,7 +58,7 @@ impl Storage {
         let spawned = runtime::task::spawn("destroy-range", move || {
             let is_negligible = storage.is_negligible(&range);
             let deleted = delete(storage.inner().replicated().engine(), &range);
-            storage.mark_destroyed(&range, level);
+            storage.mark_destroyed(&range);
             drop(running);
             if !is_negligible {
                 storage.raft().0.range_destroyed(range);
@@ -149,7 +144,7 @@ impl Storage {
         })
     }
 
-    fn mark_destroyed(&self, range: &KeyRange, level: FeatureLevel) {
+    fn mark_destroyed(&self, range: &KeyRange) {
         let mut state = self.destroys().0.lock();
         state.settle();
 
@@ -157,13 +152,11 @@ impl Storage {
         let mut covered = RangeSet::default();
         for view in self.views_in(range) {
             covered.add(view.region.range.clone());
-            if !view.is_leader() {
-                state.unmarked.add(view.region.range.clone());
-            } else if level >= FeatureLevel::DESTROYED_RANGES {
+            if view.is_leader() {
                 let marker = Command::Destroyed(range.intersect(&view.region.range));
                 self.propose_marker(&mut state, &view.region, marker);
             } else {
-                self.propose_marker(&mut state, &view.region, DESTROY_MARKER);
+                state.unmarked.add(view.region.range.clone());
             }
         }
         for gap in covered.gaps(range) {

@@ -171,8 +171,8 @@ impl Storage {
         Ok(snapshot.map(|snapshot| (snapshot, until)))
     }
 
-    /// Returns the `until` of an ordinary poll. A leader of release 0.2 resolves timestamps past its
-    /// pending ingests, so its successor must first apply the entries of earlier terms.
+    /// Returns the `until` of an ordinary poll. Only a leader that has applied the entries of
+    /// earlier terms advances a poll.
     fn resolved_until(&self, poll: &Poll) -> TimeStamp {
         let inner = self.inner();
         let region_id = poll.context.region_id;

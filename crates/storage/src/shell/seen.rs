@@ -35,10 +35,8 @@ impl Storage {
     /// scheduler loses its state, the persisted timestamp keeps new transactions from committing
     /// below reads that were already served.
     ///
-    /// From [`types::FeatureLevel::SEEN_TIMESTAMPS`], call this method every
-    /// [`PERSIST_INTERVAL`](crate::PERSIST_INTERVAL) with the result of
-    /// [`ts_to_resolve`](Storage::ts_to_resolve). The method writes to disk on the calling
-    /// thread.
+    /// Call this method every [`PERSIST_INTERVAL`](crate::PERSIST_INTERVAL) with the result of
+    /// [`ts_to_resolve`](Storage::ts_to_resolve). The method writes to disk on the calling thread.
     ///
     /// On a full disk, the method only logs a warning, so that reads do not wait for space.
     ///

@@ -371,7 +371,7 @@ mod tests {
         let at = |second: u64| TimeStamp::compose(1_000 * second, 0);
         assert!(
             !TsLimit::default().needs_persisting(at(9_000)),
-            "must not trigger the first persisted timestamp, which older binaries cannot read"
+            "the periodic worker persists a store's first timestamp"
         );
         let limit = TsLimit::new(seen::bound_after_crash(at(1_000)));
         assert!(!limit.needs_persisting(at(1_000 + seen::PERSIST_INTERVAL.as_secs())));

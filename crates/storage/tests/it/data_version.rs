@@ -151,9 +151,5 @@ fn ingest(store: &Store, commit_ts: u64) {
 }
 
 fn destroy(store: &Store) {
-    store
-        .storage
-        .unsafe_destroy_range(bytes(FIRST), bytes(LAST), types::FeatureLevel::NEWEST)
-        .wait()
-        .unwrap();
+    store.storage.unsafe_destroy_range(bytes(FIRST), bytes(LAST)).wait().unwrap();
 }

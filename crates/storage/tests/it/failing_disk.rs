@@ -4,7 +4,6 @@
 
 use std::{fs::File, path::Path};
 
-use engine::Kind;
 use runtime::testing::FailingDisk;
 
 use crate::support::{Store, bytes};
@@ -32,8 +31,8 @@ fn write(store: &Store, acknowledged: u32) -> u32 {
     acknowledged + WRITES
 }
 
-fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
-    let store = Store::open_on_disk(kind, dir).unwrap_or_else(|error| panic!("{case}: {error}"));
+fn check(dir: &Path, acknowledged: u32, case: &str) -> Store {
+    let store = Store::open_on_disk(dir).unwrap_or_else(|error| panic!("{case}: {error}"));
     for number in 0..acknowledged {
         let found = store.get(&format!("{number:04}"));
         assert_eq!(found, Some(bytes(&number.to_string())), "{case}: write {number}");
@@ -43,7 +42,7 @@ fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
 
 /// Runs one case, in which the first `successes` fsyncs succeed and the next fsync fails. Returns
 /// whether the run reached the failing fsync.
-fn run_case(kind: Kind, successes: u64) -> bool {
+fn run_case(successes: u64) -> bool {
     let scratch = tempfile::tempdir().unwrap();
     let [live, after_failure, after_restart] =
         ["live", "at-once", "after"].map(|name| scratch.path().join(name));
@@ -55,39 +54,29 @@ fn run_case(kind: Kind, successes: u64) -> bool {
     File::open(&live).unwrap().sync_all().unwrap();
 
     disk.fail_sync(successes);
-    let first = Store::open_on_disk(kind, &live);
+    let first = Store::open_on_disk(&live);
     let acknowledged = first.as_ref().map_or(0, |store| write(store, 0));
     let has_failed = disk.has_failed();
     disk.kill();
     if let Ok(store) = first {
         store.storage.shutdown();
     }
-    let case = format!("{kind}, after {successes} fsyncs");
+    let case = format!("after {successes} fsyncs");
     disk.cut_power(&after_failure).unwrap();
-    drop(check(kind, &after_failure, acknowledged, &format!("{case} and a power loss")));
+    drop(check(&after_failure, acknowledged, &format!("{case} and a power loss")));
 
     disk.restart();
-    let store = check(kind, &live, acknowledged, &format!("{case} and a restart"));
+    let store = check(&live, acknowledged, &format!("{case} and a restart"));
     let acknowledged = write(&store, acknowledged);
     disk.cut_power(&after_restart).unwrap();
     drop(store);
-    check(kind, &after_restart, acknowledged, &format!("{case}, a restart and a power loss"));
+    check(&after_restart, acknowledged, &format!("{case}, a restart and a power loss"));
     has_failed
-}
-
-fn check_fsync_failures(kind: Kind) {
-    let failed = (0..).step_by(STEP).take_while(|&syncs| run_case(kind, syncs)).count();
-    println!("injected {failed} fsync failures with {kind}");
-    assert!(failed > 10, "expected more than 10 injected failures, got {failed}");
 }
 
 #[test]
 fn fsync_failure_loses_no_acknowledged_write() {
-    check_fsync_failures(Kind::Lsm);
-}
-
-#[cfg(feature = "rocksdb")]
-#[test]
-fn fsync_failure_loses_no_acknowledged_write_on_rocksdb() {
-    check_fsync_failures(Kind::RocksDb);
+    let failed = (0..).step_by(STEP).take_while(|&syncs| run_case(syncs)).count();
+    println!("injected {failed} fsync failures");
+    assert!(failed > 10, "expected more than 10 injected failures, got {failed}");
 }

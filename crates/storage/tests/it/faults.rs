@@ -212,13 +212,7 @@ fn interrupted_destroy_range_is_undetermined() {
     let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
     faulty.engine.plan(&[Outcome::Success, Outcome::DiskFull]);
-    let destroy = || {
-        faulty
-            .store
-            .storage
-            .unsafe_destroy_range(Bytes::new(), Bytes::new(), types::FeatureLevel::NEWEST)
-            .wait()
-    };
+    let destroy = || faulty.store.storage.unsafe_destroy_range(Bytes::new(), Bytes::new()).wait();
     assert_undetermined(destroy());
     assert_eq!(faulty.get("a").unwrap(), None);
     destroy().unwrap();

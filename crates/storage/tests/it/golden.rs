@@ -244,11 +244,7 @@ impl Script {
             "delete_range" => {
                 PendingWrite::Done(storage.raw_delete_range(&ctx, &cf, next(), next()))
             }
-            "destroy" => PendingWrite::Done(storage.unsafe_destroy_range(
-                next(),
-                next(),
-                types::FeatureLevel::NEWEST,
-            )),
+            "destroy" => PendingWrite::Done(storage.unsafe_destroy_range(next(), next())),
             "cas" => {
                 let new = new.ok_or("cas KEY expected=VALUE|none new=VALUE|none")?;
                 PendingWrite::Swapped(storage.raw_compare_and_swap(

@@ -190,10 +190,7 @@ impl World {
                 self.commit();
                 let (start, end) = (self.key(start), self.key(start + len));
                 self.model.remove_range(&start, &end);
-                storage
-                    .unsafe_destroy_range(start, end)
-                    .wait()
-                    .unwrap();
+                storage.unsafe_destroy_range(start, end).wait().unwrap();
             }
             Action::CompareAndSwap { key, expected, new, ttl_s } => {
                 let key = self.key(key);

@@ -219,11 +219,7 @@ fn destroying_a_range_removes_its_locks() {
     let store = in_memory();
     run(&store, lock("a", 10)).unwrap();
     run(&store, lock("z", 10)).unwrap();
-    store
-        .storage
-        .unsafe_destroy_range(bytes("a"), bytes("m"), types::FeatureLevel::NEWEST)
-        .wait()
-        .unwrap();
+    store.storage.unsafe_destroy_range(bytes("a"), bytes("m")).wait().unwrap();
     assert_eq!(locked_keys(&store), ["z"]);
 }
 

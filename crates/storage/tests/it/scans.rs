@@ -124,10 +124,6 @@ fn gc_and_range_destruction_work_on_an_almost_full_disk() {
     store.storage.checkpoint_scans().unwrap();
     assert!(store.engine.progress().durable > skipped.written, "the marks should be written now");
 
-    store
-        .storage
-        .unsafe_destroy_range(bytes("x\0\0\0a"), bytes("x\0\0\0z"), types::FeatureLevel::NEWEST)
-        .wait()
-        .unwrap();
+    store.storage.unsafe_destroy_range(bytes("x\0\0\0a"), bytes("x\0\0\0z")).wait().unwrap();
     assert!(store.storage.stopped().is_none());
 }

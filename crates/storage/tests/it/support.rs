@@ -90,9 +90,9 @@ impl Store {
 
     /// Opens a store in a directory on the real file system, and bootstraps it if needed.
     #[cfg(target_os = "linux")]
-    pub(crate) fn open_on_disk(kind: engine::Kind, dir: &Path) -> Result<Store> {
+    pub(crate) fn open_on_disk(dir: &Path) -> Result<Store> {
         let options = engine::Options { memtable_bytes: 64 << 10, ..engine::Options::default() };
-        let engine = engine::open(kind, &dir.join("engine"), &options)?;
+        let engine = engine::open(engine::Kind::Lsm, &dir.join("engine"), &options)?;
         if identity::load(&*engine)?.is_none() {
             let ident = StoreIdent { cluster_id: ClusterId(7), store_id: STORE, api: ApiMode::V1 };
             identity::bootstrap(&*engine, &ident, &initial_regions(ApiMode::V1))?;

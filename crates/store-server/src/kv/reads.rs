@@ -39,7 +39,7 @@ use runtime::{
 use storage::{DiskJob, DiskThreads, Error};
 use store_control::admission::{Kind, Lane, Rejection, Work};
 use tokio::sync::oneshot;
-use types::{RegionError, catalogue::Subcode, limits};
+use types::{RegionError, limits};
 
 use super::{
     admission::{Admission, WORK},
@@ -165,7 +165,7 @@ impl ReadTimer {
         if elapsed >= work_max && self.work().is_none_or(|work| work >= work_max) {
             let message =
                 format!("request took longer than {work_max:?}: request less data at a time");
-            return Err(Error::InvalidRequest(Subcode::ReadTimeout.tag(&message)));
+            return Err(Error::ReadTimeout(message));
         }
         Ok(())
     }

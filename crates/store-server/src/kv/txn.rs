@@ -47,7 +47,7 @@ use txn::{
         ResolveLocks, TtlRule, TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
     },
 };
-use types::{Bytes, FeatureLevel, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
+use types::{Bytes, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
 
 use super::{
     GET_STEPS, KvService, attach_reservation, client_timeout,
@@ -574,7 +574,7 @@ impl KvService {
         let timeout = self.reads().time_limit(client_timeout(request.context.as_ref()));
         let tag =
             request.context.take().map(|context| context.resource_group_tag).unwrap_or_default();
-        let command = pessimistic_lock(request, self.level());
+        let command = pessimistic_lock(request);
 
         let locked = command.keys.iter().map(|it| &it.key);
         if let Err(error) = self.check_resolvable(locked, &command.primary, &[]) {
@@ -807,14 +807,10 @@ fn next_batch_size(batch: &[(Bytes, Lock)]) -> usize {
 }
 
 /// Returns the mode of a pessimistic lock request. An exclusive lock is a safe substitute for a
-/// shared lock, so it is used if the request mixes both modes or if `level` is too low.
-fn lock_mode(mutations: &[proto::kvrpcpb::Mutation], level: FeatureLevel) -> LockMode {
+/// shared lock, so it is used if the request mixes both modes.
+fn lock_mode(mutations: &[proto::kvrpcpb::Mutation]) -> LockMode {
     let is_shared = mutations.iter().all(|mutation| mutation.op() == Op::SharedPessimisticLock);
-    if is_shared && level >= FeatureLevel::EXTENDED_LOCKS {
-        LockMode::Shared
-    } else {
-        LockMode::Exclusive
-    }
+    if is_shared { LockMode::Shared } else { LockMode::Exclusive }
 }
 
 /// Returns the size of the keys and values of `pairs`.
@@ -887,9 +883,9 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
     })
 }
 
-fn pessimistic_lock(request: PessimisticLockRequest, level: FeatureLevel) -> PessimisticLock {
+fn pessimistic_lock(request: PessimisticLockRequest) -> PessimisticLock {
     let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
-    let mode = lock_mode(&request.mutations, level);
+    let mode = lock_mode(&request.mutations);
     let keys = request.mutations.into_iter().map(|mutation| PessimisticKey {
         should_not_exist: mutation.assertion() == Assertion::NotExist,
         key: mutation.key,
@@ -947,17 +943,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_are_shared_only_at_the_feature_level() {
-        let mode = |ops: &[Op], level| {
+    fn locks_are_shared_only_if_every_key_asks_for_it() {
+        let mode = |ops: &[Op]| {
             let mutation =
                 |op: &Op| proto::kvrpcpb::Mutation { op: (*op).into(), ..Default::default() };
-            lock_mode(&ops.iter().map(mutation).collect::<Vec<_>>(), level)
+            lock_mode(&ops.iter().map(mutation).collect::<Vec<_>>())
         };
         let shared = Op::SharedPessimisticLock;
-        let level = FeatureLevel::EXTENDED_LOCKS;
-        assert_eq!(mode(&[shared, shared], level), LockMode::Shared);
-        assert_eq!(mode(&[shared, Op::PessimisticLock], level), LockMode::Exclusive);
-        assert_eq!(mode(&[shared], FeatureLevel(4)), LockMode::Exclusive);
+        assert_eq!(mode(&[shared, shared]), LockMode::Shared);
+        assert_eq!(mode(&[shared, Op::PessimisticLock]), LockMode::Exclusive);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use types::sync::Mutex;
 
 pub(crate) use runtime::real::disk_space as space;
 
-/// An upper bound on any engine's headroom. If at least this much space is free, the headroom is
+/// An upper bound on the engine's headroom. If at least this much space is free, the headroom is
 /// treated as zero and the engine is not queried.
 const HEADROOM_MAX: u64 = 4 << 30;
 
@@ -63,8 +63,8 @@ pub(crate) struct Disk {
 struct State {
     level: DiskSpace,
     reserve: Reserve,
-    /// The released space that is still in the file, or `None` if the file shrinks at once.
-    held_bytes: Option<u64>,
+    /// The released space that is still in the file.
+    held_bytes: u64,
     is_log_waiting: bool,
     /// The size of root's share, if this process has seen the disk with free space.
     root_share_bytes: Option<u64>,
@@ -99,8 +99,7 @@ impl State {
         let Some(Trial { recipient: Recipient::RootShare, root_only_bytes }) = self.trial else {
             return false;
         };
-        let releasable = self.held_bytes.unwrap_or(self.reserve.released_bytes);
-        self.root_share_bytes.is_none_or(|share| root_only_bytes + releasable <= share)
+        self.root_share_bytes.is_none_or(|share| root_only_bytes + self.held_bytes <= share)
     }
 }
 
@@ -109,12 +108,7 @@ impl Disk {
         Disk { fs, dir, state: Mutex::default(), resizing: Mutex::default() }
     }
 
-    /// Keeps released space in the reserve file. All writers must then use [`Disk::wrap`].
-    pub(crate) fn hold_released_space(&self) {
-        self.state.lock().held_bytes = Some(0);
-    }
-
-    /// Returns a file system whose writes can use the released space.
+    /// Returns a file system whose writes can use the released space. All writers must use it.
     pub(crate) fn wrap(self: &Arc<Self>, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
         Retrying::<dyn Fs>::new(fs, self.clone())
     }
@@ -231,7 +225,7 @@ impl Disk {
     fn usable_space(&self) -> (u64, u64) {
         let (capacity, available) = self.fs.space(&self.dir);
         // Held space counts even if a release is futile: deletions fit in the preallocated Raft log.
-        (capacity, available + self.state.lock().held_bytes.unwrap_or(0))
+        (capacity, available + self.state.lock().held_bytes)
     }
 
     /// Finds out where released space goes, if the disk is full. This takes a trial, because
@@ -289,7 +283,7 @@ impl Disk {
 
         let bytes = file.len()?;
         let mut state = self.state.lock();
-        state.held_bytes = state.held_bytes.and(Some(bytes.saturating_sub(state.reserve.bytes)));
+        state.held_bytes = bytes.saturating_sub(state.reserve.bytes);
         result
     }
 
@@ -302,15 +296,11 @@ impl Disk {
 
         if next.bytes < bytes {
             // Account for the space first, so that it is never mistaken for space for new data.
-            let mut state = self.state.lock();
-            state.reserve = next;
-            let must_hold = state.held_bytes.is_some() || state.is_release_futile();
-            drop(state);
+            self.state.lock().reserve = next;
 
-            if next.released_bytes == 0 || !must_hold {
+            if next.released_bytes == 0 {
                 file.set_len(next.bytes)?;
-            }
-            if next.released_bytes > 0 {
+            } else {
                 tracing::warn!(%path, bytes = bytes - next.bytes, "released reserved disk space");
             }
             return Ok(());
@@ -367,13 +357,13 @@ impl Supplier for Disk {
 
     fn spare_bytes(&self) -> u64 {
         let state = self.state.lock();
-        if state.is_release_futile() { 0 } else { state.held_bytes.unwrap_or(0) }
+        if state.is_release_futile() { 0 } else { state.held_bytes }
     }
 
     fn on_space_freed(&self) {
         let missing_bytes = || {
             let state = self.state.lock();
-            state.held_bytes.map_or(0, |held| state.reserve.released_bytes.saturating_sub(held))
+            state.reserve.released_bytes.saturating_sub(state.held_bytes)
         };
         if missing_bytes() == 0 {
             return;
@@ -424,7 +414,7 @@ mod tests {
         let with_capacity = |mib: u64| {
             fs.set_capacity(Some(mib * MIB));
             disk.adjust_reserve(&engine).unwrap();
-            (fs.used_bytes() / MIB, disk.check_space(&engine))
+            ((fs.used_bytes() - disk.spare_bytes()) / MIB, disk.check_space(&engine))
         };
 
         assert_eq!(with_capacity(400), (48, DiskSpace::Sufficient));
@@ -437,9 +427,11 @@ mod tests {
         assert_eq!(with_capacity(400), (8, DiskSpace::None));
         disk.set_log_waiting(false);
 
+        // The store's own writes use up the released space.
+        fs.set_capacity(Some(48 * MIB));
+        assert!(disk.supply(&io::ErrorKind::StorageFull.into(), 40 * MIB));
         assert_eq!(with_capacity(8), (8, DiskSpace::None));
-        open(&fs);
-        assert_eq!(fs.space(Path::new("/")).1, MIB / 2);
+        assert_eq!(open(&fs).spare_bytes(), MIB / 2);
     }
 
     #[test]
@@ -447,7 +439,6 @@ mod tests {
         let fs = SimFs::new();
         let engine = MemoryEngine::new();
         let disk = Arc::new(open(&fs));
-        disk.hold_released_space();
         fs.set_capacity(Some(400 * MIB));
         disk.adjust_reserve(&engine).unwrap();
 
@@ -466,7 +457,7 @@ mod tests {
     fn reserve_is_released_only_if_it_can_refill_the_share_of_root() {
         let is_futile = [None, Some(100 * MIB), Some(50 * MIB)].map(|root_share_bytes| {
             let trial = Some(Trial { recipient: Recipient::RootShare, root_only_bytes: 16 * MIB });
-            State { trial, root_share_bytes, held_bytes: Some(40 * MIB), ..State::default() }
+            State { trial, root_share_bytes, held_bytes: 40 * MIB, ..State::default() }
                 .is_release_futile()
         });
         assert_eq!(is_futile, [true, true, false]);

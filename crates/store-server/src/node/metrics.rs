@@ -373,12 +373,6 @@ fn encode_tables(e: &mut DescriptorEncoder<'_>, tables: &[TableStatistics]) -> f
     )?;
     gauges(
         e,
-        "tinykv_engine_legacy_ssts",
-        "Live SSTs in the lsm engine that have the format from before feature level 6",
-        by_cf(|cf| cf.legacy_ssts),
-    )?;
-    gauges(
-        e,
         "tinykv_engine_sst_bytes",
         "Size of the lsm engine's live SSTs on disk, in bytes",
         by_cf(|cf| cf.file_bytes),

@@ -98,6 +98,7 @@ impl StoppedStore {
     }
 }
 
+/// Locks and opens a directory. A directory of an old release is migrated first.
 fn open(dir: &Path, masters: &MasterKeys) -> Result<StoppedStore, StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
     if data_dir::read_identity(&*fs, dir)?.is_none() {
@@ -105,22 +106,23 @@ fn open(dir: &Path, masters: &MasterKeys) -> Result<StoppedStore, StartError> {
         return Err(StartError::new(Code::DataDirMismatch, message));
     }
 
-    let expected =
-        Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
+    let expected = Expected { role: Role::Store, cluster_id: None, api_mode: None };
     // Use only the directory's own key, because a newer one would start a rotation.
     let master = data_dir::master_key_of(&*fs, dir, masters)?;
     let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, &master)?;
     let keyring = locked.open_keys()?.keyring().clone();
-    let data_dir_lock: DataDir = locked.open(&expected)?;
-    let Owner::Store { id, engine: kind } = data_dir_lock.identity().owner else {
-        unreachable!("opening the directory verified that it belongs to a store")
-    };
-
     let options = engine::Options {
         keyring: keyring.clone(),
         keeps_orphans: true,
         ..engine::Options::default()
     };
+    migrate::run(&fs, &mut locked, &options)?;
+
+    let data_dir_lock: DataDir = locked.open(&expected)?;
+    let Owner::Store { id, engine: kind } = data_dir_lock.identity().owner else {
+        unreachable!("opening the directory verified that it belongs to a store")
+    };
+
     let engine = engine::open(kind, &dir.join("engine"), &options)?;
     let log_options =
         raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };

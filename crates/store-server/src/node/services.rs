@@ -25,7 +25,7 @@ use rpc::{
 use storage::Storage;
 use tokio::task::JoinSet;
 use transport::{Receiver, StoreTransport};
-use types::{ClusterLevel, limits};
+use types::limits;
 
 use super::{Context, stop_check::StopCheck};
 use crate::{
@@ -49,7 +49,6 @@ pub(super) fn kv(
     storage: &Storage,
     reads: &Reads,
     latency: RpcLatency,
-    level: &ClusterLevel,
 ) -> KvService {
     KvService::new(
         storage.clone(),
@@ -58,7 +57,6 @@ pub(super) fn kv(
         latency,
         reads.clone(),
         Feedback::new(context.meta.start_timestamp_s),
-        level.clone(),
     )
     .with_fence(Arc::clone(&context.fence))
 }
@@ -67,7 +65,6 @@ pub(super) fn kv(
 pub(super) fn grpc(
     context: &Context<'_>,
     kv: KvService,
-    level: &ClusterLevel,
     transport: StoreTransportServer<Receiver>,
     status: HttpMux,
 ) -> StoreMux {
@@ -103,14 +100,10 @@ pub(super) fn grpc(
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
             .request_quota(requests.clone())
             .response_quota(response_quota.clone()),
-        import: ImportSstServer::new(ImportService::new(
-            kv.clone(),
-            level.clone(),
-            context.dir.clone(),
-        ))
-        .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
-        .request_quota(requests.clone())
-        .response_quota(response_quota.clone()),
+        import: ImportSstServer::new(ImportService::new(kv.clone(), context.dir.clone()))
+            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+            .request_quota(requests.clone())
+            .response_quota(response_quota.clone()),
         change_feed: ChangeFeedServer::new(ChangeFeedService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .request_quota(requests.clone())
@@ -132,7 +125,6 @@ pub(super) fn grpc(
             busy_until: Arc::default(),
             stop_check: StopCheck::new(context, storage.clone()),
             storage: storage.clone(),
-            level: level.clone(),
             process: Process::clone(process),
         }),
         raw_export: RawExportServer::new(RawExportService::new(storage, reads)),

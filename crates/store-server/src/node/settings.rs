@@ -7,7 +7,7 @@ use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::Loa
 use rpc::process::Process;
 use storage::{LockDurability, LockPolicy, Storage};
 use transport::StoreTransport;
-use types::{Code, FeatureLevel, StoreId};
+use types::{Code, StoreId};
 
 use super::{Context, StoreResources};
 use crate::{
@@ -132,12 +132,11 @@ fn split_config(config: &Config) -> SplitConfig {
     }
 }
 
-/// Resolves the `auto` values of the lock settings, for a cluster created at `initial_level`.
-pub(super) fn with_lock_defaults(config: &Config, initial_level: FeatureLevel) -> Config {
+/// Resolves the `auto` values of the lock settings, given the default of the cluster.
+pub(super) fn with_lock_defaults(config: &Config, default: LockDurability) -> Config {
     let mut config = config.clone();
     let storage = &mut config.storage;
-    let in_memory =
-        *storage.locks_in_memory.get_or_insert(initial_level >= FeatureLevel::IN_MEMORY_LOCKS);
+    let in_memory = *storage.locks_in_memory.get_or_insert(default == LockDurability::InMemory);
     storage.locks_pipelined.get_or_insert(in_memory);
     config
 }
@@ -172,7 +171,7 @@ mod tests {
         let default = store_config(&Config::default(), StoreId(1), 0);
         for (tick_ms, heartbeat_ticks, election_ticks) in [
             (10, 1, 3),
-            (50, 1, 5),
+            (50, 1, 4),
             (100, 2, 8),
             (150, 3, 12),
             (1_000, 4, 80),
@@ -195,7 +194,7 @@ mod tests {
     fn lock_settings_override_the_default_of_the_cluster() {
         use LockDurability::{Durable, InMemory, Pipelined};
 
-        for (in_memory, pipelined, in_old_cluster, in_new_cluster) in [
+        for (in_memory, pipelined, if_durable, if_in_memory) in [
             (None, None, Durable, InMemory),
             (Some(true), None, InMemory, InMemory),
             (Some(false), None, Durable, Durable),
@@ -206,9 +205,9 @@ mod tests {
             let mut config = Config::default();
             config.storage.locks_in_memory = in_memory;
             config.storage.locks_pipelined = pipelined;
-            let at = |level| lock_durability(&with_lock_defaults(&config, level));
-            assert_eq!(at(FeatureLevel::FIRST), in_old_cluster);
-            assert_eq!(at(FeatureLevel::NEWEST), in_new_cluster);
+            let at = |default| lock_durability(&with_lock_defaults(&config, default));
+            assert_eq!(at(Durable), if_durable);
+            assert_eq!(at(InMemory), if_in_memory);
         }
     }
 }

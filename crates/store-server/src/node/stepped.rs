@@ -16,10 +16,10 @@ use raftstore::{
 };
 use rpc::process::Process;
 use runtime::Rng;
-use storage::{Replication, Storage, StorageOptions, StoreIdent};
+use storage::{LockDurability, Replication, Storage, StorageOptions, StoreIdent};
 use tonic::Status;
 use transport::StoreTransport;
-use types::{Bytes, ClusterLevel, FeatureLevel, Region, RegionId};
+use types::{Bytes, Region, RegionId};
 
 use super::settings;
 use crate::{
@@ -49,15 +49,13 @@ impl SteppedStore {
     ) -> Result<SteppedStore, Box<dyn Error>> {
         let Process { clock, fs, .. } = process;
         let &StoreIdent { cluster_id, store_id, .. } = ident;
-        let level = ClusterLevel::new(FeatureLevel::NEWEST);
 
         // Ordinary reads and writes never call the scheduler.
         let scheduler = client::scheduler::Scheduler::new(["127.0.0.1:1"], Duration::ZERO)?;
         let scheduler = SchedulerClient::Remote(Arc::new(scheduler));
         let addresses = Arc::new(scheduler.clone());
         let options = transport::Options::default();
-        let (transport, _) =
-            StoreTransport::new(cluster_id, store_id, level.clone(), 1, addresses, options);
+        let (transport, _) = StoreTransport::new(cluster_id, store_id, 1, addresses, options);
 
         let cache_bytes = bytes(config.memory.raft_log());
         let options = raft_log::Options { cache_bytes, ..Default::default() };
@@ -75,7 +73,8 @@ impl SteppedStore {
             rng: Rng::new(store_id.0),
             disk_space: Arc::new(DiskSpace::default),
         };
-        let locks = settings::lock_policy(&settings::with_lock_defaults(config, level.get()));
+        let locks =
+            settings::lock_policy(&settings::with_lock_defaults(config, LockDurability::InMemory));
         let options = StorageOptions { locks, ..Default::default() };
         let (storage, step) = Storage::stepped(engine, clock.clone(), replication, options)?;
         transport.start(Arc::new(storage.raft().clone()), snapshots);
@@ -88,8 +87,7 @@ impl SteppedStore {
         )?;
         let latency = RpcLatency::new(clock.clone(), store_id);
         let feedback = Feedback::new(0);
-        let kv =
-            KvService::new(storage, scheduler, Default::default(), latency, reads, feedback, level);
+        let kv = KvService::new(storage, scheduler, Default::default(), latency, reads, feedback);
 
         let ticked = kv.clone();
         tokio::spawn(async move {

@@ -403,7 +403,6 @@ impl Reporter {
 
             match self.scheduler.report_resolved(reporting.store.id, ts).await {
                 Ok(()) => last_reported = ts,
-                Err(error) if error.code == Code::Unsupported => std::future::pending().await,
                 // No retry is needed, because the next tick sends the latest timestamp.
                 Err(error) => {
                     tracing::debug!(%error, "failed to report resolved timestamp")
@@ -414,8 +413,7 @@ impl Reporter {
 }
 
 /// Builds the first message of a heartbeat stream. The message identifies the store and contains no
-/// region. If the stream later breaks, the scheduler knows which store may be down. An older
-/// scheduler rejects this message but keeps the stream open.
+/// region. If the stream later breaks, the scheduler knows which store may be down.
 fn stream_hello(store: StoreId) -> pdpb::RegionHeartbeatRequest {
     let leader = Some(metapb::Peer { store_id: store.0, ..metapb::Peer::default() });
     pdpb::RegionHeartbeatRequest { leader, ..pdpb::RegionHeartbeatRequest::default() }

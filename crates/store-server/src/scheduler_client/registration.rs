@@ -8,9 +8,6 @@
 //!
 //! A renewal also follows each new log mark, so that the scheduler can prove a later rollback of the
 //! store's disk (`raftstore/store/rollback.rs`).
-//!
-//! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
-//! `PutStore`.
 
 use std::{net::SocketAddr, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
@@ -28,10 +25,10 @@ use rpc::{
 };
 use runtime::Rng;
 use scheduler::SplitThresholds;
-use storage::identity;
+use storage::{LockDurability, identity};
 use store_control::Registration;
 use tokio::sync::{Notify, watch};
-use types::{ApiMode, ClusterId, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, StoreId};
+use types::{ApiMode, ClusterId, Code, FeatureLevel, Region, RegionEpoch, StoreId};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, TIMEOUT, store_to_proto};
 use crate::{node::data::StoreData, start_error};
@@ -53,7 +50,7 @@ pub(crate) struct Registrar {
     /// scheduler calls back.
     start_nonce: u64,
     state: Registration,
-    initial_level: FeatureLevel,
+    default_locks: LockDurability,
     rng: Rng,
     log: RaftLog,
     /// The number of log writes before the current incarnation began.
@@ -88,7 +85,7 @@ impl Registrar {
             start_nonce,
             state: Registration::load(&**engine, cluster.level)
                 .map_err(start_error::from_storage)?,
-            initial_level: FeatureLevel::FIRST,
+            default_locks: LockDurability::Durable,
             rng: Rng::from_entropy(),
         };
 
@@ -151,19 +148,12 @@ impl Registrar {
         Ok(())
     }
 
-    /// Returns a handle to the cluster's feature level. Each renewal updates the level.
-    pub(crate) fn level(&self) -> ClusterLevel {
-        self.state.level().clone()
+    /// Returns the cluster's default for pessimistic locks, which the store's own settings override.
+    pub(crate) fn default_locks(&self) -> LockDurability {
+        self.default_locks
     }
 
-    /// Returns the feature level at which the cluster was created, or the first level if the
-    /// scheduler has no record of it.
-    pub(crate) fn initial_level(&self) -> FeatureLevel {
-        self.initial_level
-    }
-
-    /// Returns the incarnation of the store's data, or 0 if the cluster's feature level does not
-    /// support incarnations.
+    /// Returns the incarnation of the store's data, or 0 if a full disk has prevented the first one.
     pub(crate) fn incarnation(&self) -> u64 {
         self.state.incarnation().map_or(0, |newest| newest.counter)
     }
@@ -203,7 +193,7 @@ impl Registrar {
                     return;
                 }
                 // Other errors are not fatal. If the store has been removed, the heartbeat task
-                // stops the process. An older scheduler does not support renewals at all.
+                // stops the process.
                 Err(error) => {
                     tracing::debug!(%error, code = %error.code(), "failed to renew store registration");
                 }
@@ -237,40 +227,23 @@ impl Registrar {
                 }
                 Ok(response) => {
                     let level = FeatureLevel::from_wire(response.feature_level);
-                    self.initial_level = FeatureLevel::from_wire(response.initial_level);
+                    // A new cluster gets its level from its first store, so the check before
+                    // startup may not have seen it.
+                    reject_old_level(level)?;
+
+                    self.default_locks = match response.initial_level {
+                        0 => LockDurability::Durable,
+                        _ => LockDurability::InMemory,
+                    };
                     self.witnessed_log_mark = response.witnessed_log_mark;
                     if self.state.on_registered(level) {
                         self.on_level_raised(level).await?;
                     }
                     return Ok(());
                 }
-                Err(error) if error.code == Code::Unsupported => {
-                    return self.join_with_pd_rpcs(&first_regions).await;
-                }
                 Err(error) => return Err(error.into()),
             }
         }
-    }
-
-    /// Registers the store using PD's RPCs.
-    async fn join_with_pd_rpcs(&self, first_regions: &[Region]) -> Result<(), StartError> {
-        let scheduler = &self.scheduler;
-        let store = &self.store;
-        let is_first = !scheduler.is_bootstrapped().await?
-            && scheduler.bootstrap(store, first_regions).await?;
-        if !is_first && !first_regions.is_empty() {
-            match scheduler.store_address(store.id).await {
-                Ok(_) => {}
-                // Delete the initial regions only if the scheduler confirms that the store is
-                // unknown. After any other error, the store may already be registered.
-                Err(error) if error.code == Code::InvalidRequest => {
-                    identity::delete_regions(&*self.engine, first_regions)
-                        .map_err(start_error::from_storage)?;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(scheduler.put_store(store).await?)
     }
 
     async fn renew(
@@ -335,6 +308,19 @@ impl Registrar {
         .await?;
         Ok(())
     }
+}
+
+/// Rejects a cluster whose nodes may be too old to read what this store sends and writes.
+fn reject_old_level(level: FeatureLevel) -> Result<(), StartError> {
+    if level >= FeatureLevel::OLDEST {
+        return Ok(());
+    }
+
+    let oldest = FeatureLevel::OLDEST;
+    let message = format!(
+        "cannot join a running cluster at feature level {level}: this binary needs level {oldest}"
+    );
+    Err(StartError::new(Code::PeerTooOld, message))
 }
 
 /// Runs `work` on a new thread of low priority. A pooled thread could not raise its priority again.
@@ -421,6 +407,16 @@ impl SchedulerClient {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cluster_below_the_oldest_level_is_rejected_for_good() {
+        reject_old_level(FeatureLevel::OLDEST).unwrap();
+
+        let error = reject_old_level(FeatureLevel(7)).unwrap_err();
+        assert!(error.to_string().contains("feature level 7"), "{error}");
+        assert_eq!(error.code(), Code::PeerTooOld);
+        assert!(!crate::scheduler_client::waiting::is_transient(&error, true));
+    }
 
     #[test]
     fn only_an_unreachable_host_name_is_retried() {

@@ -21,7 +21,7 @@ use rpc::{
 use runtime::{Clock as _, real::RealClock};
 use storage::{ClusterClock, Storage};
 use tokio::{sync::Mutex, time::Instant};
-use types::{Code, StoreId, timestamp::ClusterTime};
+use types::{StoreId, timestamp::ClusterTime};
 
 use super::{Result, SchedulerClient};
 use crate::kv::standby::WriteFence;
@@ -155,11 +155,7 @@ impl SchedulerClient {
         clock: Option<&ClusterClock>,
     ) -> Result<(LiveConfig, Arc<WriteFence>)> {
         let polled_at = Instant::now();
-        let response = match self.sync_settings(store, None, 0, clock).await {
-            // An older scheduler has no live settings for stores.
-            Err(error) if error.code == Code::Unsupported => SyncSettingsResponse::default(),
-            response => response?,
-        };
+        let response = self.sync_settings(store, None, 0, clock).await?;
 
         let fence = Arc::new(WriteFence::default());
         fence.set_start_ts(response.standby_start_ts);

@@ -9,7 +9,10 @@ use rpc::{
     net::{acceptor::Access, listen::Phase},
     process::Process,
 };
-use scheduler::{Change, DispatchedStep, Instruction, PeerChange, PeerChangeKind};
+use scheduler::{
+    Change, ClusterConfig, DispatchedStep, Instruction, JoinRequest, PeerChange, PeerChangeKind,
+    ProbeResult, Responder,
+};
 use scheduler_server::SchedulerNode;
 use testkit::eventually;
 use tokio::{sync::mpsc, task::JoinSet};
@@ -56,6 +59,21 @@ impl TestScheduler {
         SchedulerClient::remote(&[self.addr().to_string()], &Security::default()).unwrap()
     }
 
+    /// Registers a store, as if it had responded to the scheduler's probe.
+    async fn join(&self, store: StoreMeta, first_regions: Vec<Region>) -> Result<(), Code> {
+        let request = JoinRequest {
+            store: scheduler::Store { id: store.id, address: store.address, ..Default::default() },
+            first_regions,
+            supported_level: FeatureLevel::NEWEST,
+            registration: None,
+            probe: ProbeResult { responder: Responder::SameProcess, is_duplicate: false },
+        };
+        let scheduler = self.node.local().scheduler.clone();
+        let joined =
+            scheduler.run(|scheduler, _| scheduler.join(request, ClusterConfig::default()));
+        joined.await.map(drop).map_err(|error| error.code())
+    }
+
     async fn stop(mut self) {
         self.process.phase.send_replace(Phase::Draining);
         self.process.phase.send_replace(Phase::Stopped);
@@ -92,12 +110,12 @@ fn report() -> raftstore::RegionReport {
 }
 
 /// Bootstraps a cluster of three stores, with one under-replicated region on the first store.
-async fn bootstrap(client: &SchedulerClient) {
-    assert!(client.bootstrap(&store(1), &[region()]).await.unwrap());
+async fn bootstrap(running: &TestScheduler) {
+    running.join(store(1), vec![region()]).await.unwrap();
     for id in [2, 3] {
-        client.put_store(&store(id)).await.unwrap();
+        running.join(store(id), Vec::new()).await.unwrap();
     }
-    send_other_store_heartbeats(client).await;
+    send_other_store_heartbeats(&running.local()).await;
 }
 
 async fn send_other_store_heartbeats(client: &SchedulerClient) {
@@ -173,7 +191,7 @@ async fn receive<T: std::fmt::Debug>(channel: &mut mpsc::UnboundedReceiver<T>, w
 #[tokio::test]
 async fn under_replicated_region_receives_add_learner_step() {
     let running = TestScheduler::start(config()).await;
-    bootstrap(&running.local()).await;
+    bootstrap(&running).await;
     for client in [running.local(), running.remote()] {
         let mut reporter = Reporter::start(client, 1);
         reporter.heartbeats.send(report());
@@ -194,7 +212,7 @@ async fn resends_reports_after_scheduler_restart() {
     let running = TestScheduler::start(config.clone()).await;
     config.scheduler.addr = running.addr().to_string();
     let client = running.remote();
-    bootstrap(&client).await;
+    bootstrap(&running).await;
     let mut reporter = Reporter::start(client.clone(), 1);
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
@@ -212,7 +230,7 @@ async fn resends_reports_after_scheduler_restart() {
 #[tokio::test]
 async fn removed_store_stops_its_process() {
     let running = TestScheduler::start(config()).await;
-    bootstrap(&running.local()).await;
+    bootstrap(&running).await;
     let leader = Reporter::start(running.remote(), 1);
     leader.heartbeats.send(report());
     let removed = Reporter::start(running.remote(), 3);
@@ -224,7 +242,7 @@ async fn removed_store_stops_its_process() {
 
     let client = running.remote();
     let code = |error: SchedulerError| error.code;
-    assert_eq!(client.put_store(&store(3)).await.map_err(code), Err(Code::StoreRemoved));
+    assert_eq!(running.join(store(3), Vec::new()).await, Err(Code::StoreRemoved));
     assert_eq!(client.store_address(StoreId(3)).await.map_err(code), Err(Code::StoreRemoved));
     running.stop().await;
 }
@@ -232,15 +250,13 @@ async fn removed_store_stops_its_process() {
 #[tokio::test]
 async fn looks_up_stores_and_regions_preserving_error_codes() {
     let running = TestScheduler::start(config()).await;
-    bootstrap(&running.local()).await;
+    bootstrap(&running).await;
     for client in [running.local(), running.remote()] {
         assert_eq!(client.store_address(StoreId(2)).await.unwrap(), "127.0.0.1:20002");
         let unknown = client.store_address(StoreId(77)).await.unwrap_err();
         assert_eq!(unknown.code, Code::InvalidRequest, "{unknown}");
         assert_eq!(client.region_by_id(RegionId(10)).await.unwrap(), Some(region()));
         assert_eq!(client.region_by_id(RegionId(77)).await.unwrap(), None);
-        let taken = StoreMeta { id: StoreId(4), ..store(1) };
-        assert_eq!(client.put_store(&taken).await.unwrap_err().code, Code::AddressTaken);
     }
     running.stop().await;
 }
@@ -249,7 +265,7 @@ async fn looks_up_stores_and_regions_preserving_error_codes() {
 async fn rejects_different_cluster_at_same_address() {
     let running = TestScheduler::start(config()).await;
     let client = running.remote();
-    bootstrap(&client).await;
+    bootstrap(&running).await;
     let config = Config {
         scheduler: config::SchedulerSettings {
             addr: running.addr().to_string(),
@@ -289,7 +305,7 @@ fn operator_step(instruction: Instruction) -> DispatchedStep {
 #[tokio::test]
 async fn split_allocates_ids_and_is_visible_once_reported() {
     let running = TestScheduler::start(config()).await;
-    bootstrap(&running.local()).await;
+    bootstrap(&running).await;
     for client in [running.local(), running.remote()] {
         let (runner, mut proposals) = operator_runner(client);
         // Invalid and duplicate split keys are dropped, and the remaining keys are sorted.
@@ -335,7 +351,7 @@ async fn split_allocates_ids_and_is_visible_once_reported() {
 #[tokio::test]
 async fn admin_operators_reach_the_leader() {
     let running = TestScheduler::start(config()).await;
-    bootstrap(&running.local()).await;
+    bootstrap(&running).await;
     let mut reporter = Reporter::start(running.remote(), 1);
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;

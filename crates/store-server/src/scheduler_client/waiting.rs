@@ -35,15 +35,14 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10 * 60));
 
 /// Returns true if a startup error may go away without any change to this store. An error is
-/// transient if the scheduler is unreachable, has not bootstrapped a cluster yet, or needs an
-/// upgrade to support a required RPC.
+/// transient if the scheduler is unreachable, or has not bootstrapped a cluster yet.
 ///
 /// If the store uses TLS, handshake failures are also transient, for two reasons. The store and the
 /// scheduler reload renewed certificates at runtime. Also, a scheduler that stops during the
 /// handshake is indistinguishable from a scheduler without TLS.
 pub fn is_transient(error: &StartError, has_tls: bool) -> bool {
     match error.code() {
-        Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
+        Code::SchedulerUnreachable | Code::NotBootstrapped => true,
         Code::CertificateRefused | Code::TlsMismatch => has_tls,
         _ => false,
     }

@@ -25,8 +25,8 @@ use store_control::admission::{COST_BYTES, Kind, Work};
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use txn::{DuplicateScan, commands::Ingest};
 use types::{
-    ApiMode, ApiVersion, ClusterLevel, FeatureLevel, KeyRange, RegionError, RegionId,
-    RequestContext, TimeStamp, limits::UPLOAD_TIMEOUT,
+    ApiMode, ApiVersion, KeyRange, RegionError, RegionId, RequestContext, TimeStamp,
+    limits::UPLOAD_TIMEOUT,
 };
 
 use self::uploads::{Upload, Uploads, busy, invalid};
@@ -47,26 +47,13 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[derive(Clone, Debug)]
 pub(crate) struct ImportService {
     kv: KvService,
-    level: ClusterLevel,
     uploads: Uploads,
 }
 
 impl ImportService {
     /// Creates the service. `dir` is the store's data directory, if it has one.
-    pub(crate) fn new(kv: KvService, level: ClusterLevel, dir: Option<PathBuf>) -> ImportService {
-        ImportService { kv, level, uploads: Uploads::new(dir) }
-    }
-
-    fn check_level(&self) -> Result<(), Error> {
-        let level = self.level.get();
-        let required = FeatureLevel::INGEST;
-        if level < required {
-            return Err(invalid(format!(
-                "the cluster is at feature level {level} and ingest needs level {required}; \
-                 upgrade all nodes and run `tinykv level raise`"
-            )));
-        }
-        Ok(())
+    pub(crate) fn new(kv: KvService, dir: Option<PathBuf>) -> ImportService {
+        ImportService { kv, uploads: Uploads::new(dir) }
     }
 
     /// Receives one upload. The outer error is a failure of the stream.
@@ -117,7 +104,6 @@ impl ImportService {
 
     /// Starts an upload, or returns `None` if this store will not be asked to ingest it.
     async fn start_upload(&self, meta: &SstMeta) -> Result<Option<Upload>, Error> {
-        self.check_level()?;
         self.kv.fence().check_writable()?;
         if meta.uuid.len() != UUID_BYTES {
             return Err(invalid(format!("the upload's UUID must have {UUID_BYTES} bytes")));
@@ -154,7 +140,6 @@ impl ImportService {
     }
 
     async fn ingest_upload(&self, context: &RequestContext, meta: &SstMeta) -> Result<(), Error> {
-        self.check_level()?;
         self.kv.fence().check_writable()?;
         let upload = self.uploads.take(&meta.uuid);
         self.check_leader(context).await?;

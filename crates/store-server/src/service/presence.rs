@@ -25,6 +25,7 @@ impl Presence for PresenceService {
             cluster_id: self.cluster_id.0,
             store_id: self.store_id.0,
             start: self.start_nonce,
+            binary: rpc::BINARY.to_owned(),
         }))
     }
 }

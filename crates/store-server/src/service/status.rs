@@ -20,7 +20,7 @@ use rpc::{
 use serde_json::{Value, json};
 use storage::Storage;
 use tokio::sync::Mutex;
-use types::{ApiMode, Code};
+use types::ApiMode;
 
 use crate::scheduler_client::settings::SettingsSync;
 
@@ -86,9 +86,6 @@ async fn change_config(
     match settings.change(changes).await {
         Ok(Ok(())) => Ok("The config is updated for the whole cluster.\n"),
         Ok(Err(reason)) => Err(reject(reason)),
-        Err(error) if error.code == Code::Unsupported => {
-            Err(reject(format!("upgrade the schedulers to use live settings [{}]", error.code)))
-        }
         Err(error) => {
             let message = format!("the change is not confirmed: {error} [{}]", error.code);
             Err((StatusCode::SERVICE_UNAVAILABLE, message))

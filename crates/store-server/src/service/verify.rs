@@ -21,7 +21,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tonic::{Request, Response, Status, codegen::BoxStream};
-use types::{ClusterLevel, FeatureLevel, KeyRange, key::RangeSet, sync::Mutex};
+use types::{KeyRange, key::RangeSet, sync::Mutex};
 
 use crate::{
     kv::errors::ErrorResponse, node::stop_check::StopCheck, workers::throttle::allow_blocking,
@@ -40,7 +40,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 pub(crate) struct VerifyService {
     pub(crate) storage: Storage,
-    pub(crate) level: ClusterLevel,
     pub(crate) process: Process,
     pub(crate) stop_check: StopCheck,
     /// The time up to which the checks have used their shared rate limit.
@@ -89,12 +88,6 @@ impl Verify for VerifyService {
         &self,
         request: Request<ProposeCheckRequest>,
     ) -> Result<Response<ProposeCheckResponse>, Status> {
-        let required = FeatureLevel::CONSISTENCY_CHECK;
-        if self.level.get() < required {
-            let message = format!("consistency checks need feature level {required}");
-            return Err(Status::failed_precondition(message));
-        }
-
         let request = request.into_inner();
         let context = convert::context(request.context.as_ref());
         Ok(Response::new(match self.storage.propose_check(&context, request.check_id).await {

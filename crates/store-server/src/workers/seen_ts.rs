@@ -7,25 +7,16 @@ use rpc::{
     timer,
 };
 use storage::Storage;
-use types::{ClusterLevel, FeatureLevel};
 
 use crate::{kv::admission::Admission, start_error};
 
 /// Periodically fetches a TSO timestamp and persists it. Runs until the process drains.
-pub(crate) async fn run(
-    storage: Storage,
-    admission: Admission,
-    level: ClusterLevel,
-    process: Process,
-) {
+pub(crate) async fn run(storage: Storage, admission: Admission, process: Process) {
     let mut tick = timer::ticks(storage::PERSIST_INTERVAL);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
-        }
-        if level.get() < FeatureLevel::SEEN_TIMESTAMPS {
-            continue;
         }
 
         let Some(ts) = admission.activity().ts_to_persist(&storage).await else { continue };

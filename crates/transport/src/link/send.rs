@@ -23,12 +23,8 @@ use tokio::{
 };
 use types::{limits, sync::Mutex};
 
-use super::{ACCEPTS_COMPACT, PREFACE, put_frame};
-use crate::{
-    Counters,
-    outbox::Outbox,
-    wire::{self, Encoding},
-};
+use super::{PREFACE, put_frame};
+use crate::{Counters, outbox::Outbox, wire};
 
 /// The size of a chunk of a bulk batch. It takes 1 ms at 1 Gbit/s.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -93,13 +89,7 @@ impl Sender {
         outbox: Arc<Outbox>,
         counters: Arc<Counters>,
     ) -> io::Result<Infallible> {
-        let socket = Socket {
-            stream,
-            encoding: Encoding::Protobuf,
-            frames: Vec::new(),
-            written: 0,
-            messages: Vec::new(),
-        };
+        let socket = Socket { stream, frames: Vec::new(), written: 0, messages: Vec::new() };
         let socket = Mutex::new(socket);
         let sender = Arc::new(Sender { outbox, counters, socket, unflushed: Notify::new() });
         sender.outbox.set_link(&sender);
@@ -158,10 +148,10 @@ impl Sender {
     }
 
     fn put_urgent(&self, socket: &mut Socket) {
-        let Socket { frames, messages, encoding, .. } = socket;
+        let Socket { frames, messages, .. } = socket;
         self.outbox.take_urgent(messages);
         if !messages.is_empty() {
-            put_frame(frames, 0, |out| wire::put_batch(messages, out, *encoding, &self.counters));
+            put_frame(frames, 0, |out| wire::put_batch(messages, out, &self.counters));
         }
     }
 
@@ -172,8 +162,7 @@ impl Sender {
 
         let mut payload = Vec::new();
         if !messages.is_empty() {
-            let encoding = self.socket.lock().encoding;
-            wire::put_batch(&mut messages, &mut payload, encoding, &self.counters);
+            wire::put_batch(&mut messages, &mut payload, &self.counters);
         }
         payload.into()
     }
@@ -196,10 +185,8 @@ impl Sender {
             let read = timeout(2 * limits::TRANSPORT_PING_INTERVAL, read).await;
             read.map_err(|_| io::Error::other("the store does not respond to pings"))??;
 
-            match pong.filled() {
-                [] => return Err(io::Error::other("the store closed the connection")),
-                [ACCEPTS_COMPACT] => self.socket.lock().encoding = Encoding::Compact,
-                _ => {}
+            if pong.filled().is_empty() {
+                return Err(io::Error::other("the store closed the connection"));
             }
         }
     }
@@ -209,7 +196,6 @@ impl Sender {
 #[derive(Debug)]
 struct Socket {
     stream: Stream,
-    encoding: Encoding,
     frames: Vec<u8>,
     /// The number of bytes of `frames` that the stream has accepted.
     written: usize,

@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tonic::Status;
-use types::{FeatureLevel, PeerId, RegionId, limits, sync::Mutex};
+use types::{PeerId, RegionId, limits, sync::Mutex};
 
 use super::{CpuShare, PARTS_QUEUED_MAX, SPLIT_HEADER, spawn_worker};
 use crate::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
@@ -159,7 +159,7 @@ async fn transfer(
     let begin = SnapshotBegin { is_urgent: data.is_urgent, ..begin(shared, message) };
     let mut may_compress = false;
     let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes() as u64;
-    if is_large && shared.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS {
+    if is_large {
         let part = Some(Part::Begin(SnapshotBegin { is_offer: true, ..begin.clone() }));
         let response = client.snapshot(stream::iter([SnapshotPart { part }]));
         let response = timeout(limits::SNAPSHOT_STALL_MAX, response).await;

@@ -62,7 +62,6 @@ fn outcome(snap: &TestSnapshot, arrived: bool) -> (types::RegionId, types::PeerI
 #[tokio::test]
 async fn snapshot_file_arrives_intact_before_its_message() {
     let (sender, receiver) = pair().await;
-    sender.enable_offers();
     let snap = TestSnapshot::new(4, OTHER, 5 * limits::SNAPSHOT_PART_BYTES);
     let bytes = snap.bytes();
     sender.send_snapshot(&snap);
@@ -110,7 +109,6 @@ async fn missing_receiver_is_reported_as_failure() {
 #[tokio::test]
 async fn unwanted_snapshot_is_rejected_before_its_data_is_sent() {
     let (sender, receiver) = pair().await;
-    sender.enable_offers();
     let snap = TestSnapshot::new(1, OTHER, 1 << 20);
 
     *receiver.inbox.verdict.lock() = Err(Rejection::Overlap);

@@ -45,15 +45,15 @@ use tokio::{
 use tonic::transport::Channel;
 use tower::Service;
 use types::{
-    Bytes, Cf, ClusterId, ClusterLevel, Code, FeatureLevel, KeyRange, PeerId, Region, RegionEpoch,
-    RegionId, StoreId, sync::Mutex,
+    Bytes, Cf, ClusterId, Code, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId,
+    sync::Mutex,
 };
 
 use super::messages::{SENDER, peer, raft};
 use crate::{AddressError, Addresses, Counter, Options, Receiver, StoreTransport, connect, wire};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
-/// The store that accepts no links, like an earlier release.
+/// The store that accepts no links, like one behind an HTTP proxy.
 pub(super) const GRPC_ONLY: StoreId = StoreId(9);
 /// The snapshot directory on each store's simulated file system.
 const DIR: &str = "/store/snapshots";
@@ -168,9 +168,8 @@ impl Node {
         let listener = listen::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         addresses.set(store, address.clone());
-        let level = ClusterLevel::default();
         let (transport, service) =
-            StoreTransport::new(cluster, store, level, 0, Arc::new(addresses.clone()), options);
+            StoreTransport::new(cluster, store, 0, Arc::new(addresses.clone()), options);
         let phase = watch::Sender::new(Phase::Running);
         let acceptor =
             Acceptor::new(Access::default(), phase.subscribe(), LargeRequestPool::default());
@@ -241,17 +240,12 @@ impl Node {
     /// Returns a valid hello from the store [`SENDER`] to this store.
     pub(super) fn hello(&self) -> StreamHello {
         StreamHello {
-            version: *wire::VERSIONS.end(),
+            version: wire::VERSION,
             cluster_id: CLUSTER.0,
             from_store: SENDER.0,
             to_store: self.store.0,
             incarnation: 0,
         }
-    }
-
-    /// Raises the feature level, so that the store offers large snapshots before it sends them.
-    pub(super) fn enable_offers(&self) {
-        self.transport.shared.level.raise(FeatureLevel::STREAMED_SNAPSHOTS);
     }
 
     pub(super) fn send_snapshot(&self, snap: &TestSnapshot) {

@@ -183,16 +183,6 @@ async fn rejects_store_from_another_cluster() {
 }
 
 #[tokio::test]
-async fn accepts_all_supported_protocol_versions() {
-    let (_sender, receiver, _addresses) = pair().await;
-    for version in wire::VERSIONS {
-        let hello = StreamHello { version, ..receiver.hello() };
-        send_batches(&receiver, vec![batch(Some(hello), &[heartbeat(1, OTHER)])]).await.unwrap();
-    }
-    assert_eq!(receiver.events().messages.len(), wire::VERSIONS.count());
-}
-
-#[tokio::test]
 async fn rejects_invalid_hello_with_reason() {
     let (_sender, receiver, _addresses) = pair().await;
     let assert_rejected = async |tamper: fn(&mut StreamHello), code: Code, reason: &str| {
@@ -220,7 +210,14 @@ async fn rejects_invalid_hello_with_reason() {
     assert_rejected(
         |hello| hello.version = 9,
         code,
-        "unsupported transport version 9: this store supports versions 2 to 3",
+        "store 1 uses transport version 9, but this store supports only version 3; upgrade store 2",
+    )
+    .await;
+    assert_rejected(
+        |hello| hello.version = 2,
+        code,
+        "store 1 is too old to run beside this store: it uses transport version 2, not 3; stop \
+         every node of the cluster, then start them all with the new binary",
     )
     .await;
     let copied = "sender has an invalid or duplicate store ID 2: was a data directory copied?";
@@ -229,7 +226,7 @@ async fn rejects_invalid_hello_with_reason() {
     let status =
         send_batches(&receiver, vec![batch(None, &[heartbeat(1, OTHER)])]).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    assert_eq!(receiver.count(Counter::Rejected), 5);
+    assert_eq!(receiver.count(Counter::Rejected), 6);
     assert!(receiver.events().messages.is_empty());
     assert_eq!(CLUSTER, ClusterId(receiver.hello().cluster_id));
 }

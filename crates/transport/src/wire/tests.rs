@@ -254,7 +254,7 @@ proptest! {
     #[test]
     fn compact_messages_round_trip(sent in vec(prop_oneof![replication_message(), any_message()], 1..8)) {
         let mut payload = Vec::new();
-        put_batch(&mut sent.clone(), &mut payload, Encoding::Compact, &Counters::default());
+        put_batch(&mut sent.clone(), &mut payload, &Counters::default());
         let payload = Bytes::from(payload);
         prop_assert!(payload.len() <= sent.iter().map(weight).sum());
         prop_assert!(messages(payload.slice(..payload.len() - 1)).is_err());

@@ -35,8 +35,7 @@ pub enum LockMode {
     #[default]
     Exclusive,
     /// The lock is [`shared`](crate::shared). As in TiKV, a holder cannot upgrade it: the holder's
-    /// own exclusive request is blocked like any other. This mode requires
-    /// [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+    /// own exclusive request is blocked like any other.
     Shared,
 }
 

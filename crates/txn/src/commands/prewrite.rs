@@ -150,7 +150,7 @@ pub struct Prewrite {
 
 impl Prewrite {
     /// Converts the request to a flush of a pipelined transaction, which is optimistic and uses
-    /// 2PC. Flushes require [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+    /// 2PC.
     #[must_use]
     pub fn into_flush(self, generation: NonZeroU64) -> Prewrite {
         let Prewrite { mutations, primary, start_ts, lock_ttl, assertion_level, .. } = self;

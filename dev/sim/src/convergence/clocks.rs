@@ -266,7 +266,7 @@ impl Clocks {
         let clock_ms = self.clock_ms(self.reliable);
         let request = Input::ForLeader(Box::new(move |core, now| {
             for (source, clock_ms) in clocks {
-                core.report_clock(now, source, Some(clock_ms));
+                core.report_clock(now, source, clock_ms);
             }
             if let Some(store) = connecting {
                 let _ = core.report_seen(now, store, seen).unwrap();

@@ -283,7 +283,7 @@ impl Cluster {
             return Store { id, address: id.to_string(), ..Store::default() };
         };
         let mut site = topology.random_site(&mut self.rng);
-        // The first store predates the feature level, so its label would not be enforced.
+        // The first region starts on the first store, which must therefore accept it.
         site.is_exclusive &= !self.sites.is_empty();
         self.sites.insert(id, site);
         site.store(id)

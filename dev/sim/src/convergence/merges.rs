@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use scheduler::{
     Direction, OperatorInfo, RegionInfo, ScheduleConfig, SplitThresholds, Step, testing,
 };
-use types::{FeatureLevel, Region, RegionId};
+use types::{Region, RegionId};
 
 use super::{
     cluster::{Cluster, Event, MIB, MINUTE, SECOND},
@@ -25,13 +25,6 @@ pub(super) fn configure(config: ScheduleConfig) -> ScheduleConfig {
 }
 
 impl Cluster {
-    pub(super) fn raise_level(&mut self) {
-        let level =
-            self.topology.map_or(FeatureLevel::REGION_MERGE, |_| FeatureLevel::PLACEMENT_RULES);
-        self.call(|core, _| testing::set_level(core, level));
-        self.make_durable();
-    }
-
     /// Makes a region report an unknown size for a while.
     pub(super) fn forget_size(&mut self, id: RegionId) {
         let until = self.now + self.random_seconds(20..200);
@@ -106,7 +99,6 @@ impl Cluster {
 
     fn check_new_merge(&self, ids: [RegionId; 2]) {
         let scheduler = self.scheduler();
-        assert!(scheduler.level() >= FeatureLevel::REGION_MERGE, "merge below the feature level");
         let known = ids.map(|id| scheduler.get_region_by_id(id).unwrap().value.unwrap());
         assert!(self.fits(&known[0], &known[1]), "merge of large or unmeasured regions: {known:?}");
         let boundary = &known[1].region.range.start;
@@ -142,9 +134,6 @@ impl Cluster {
 
     /// Describes a pair of idle regions that should still be merged, if there is one.
     pub(super) fn missing_merge(&self) -> Option<String> {
-        if self.scheduler().level() < FeatureLevel::REGION_MERGE {
-            return None;
-        }
         let idle = || self.groups.values().filter(|group| group.rates == [0; 2]);
         idle().find_map(|left| {
             let end = &left.info.region.range.end;
@@ -164,10 +153,6 @@ impl Cluster {
     /// Returns how long the scheduler may put off a merge. It waits after splits, restarts and
     /// failed merges.
     pub(super) fn merge_delay(&self) -> Duration {
-        if self.scheduler().level() < FeatureLevel::REGION_MERGE {
-            Duration::ZERO
-        } else {
-            self.config.split_merge_interval + 2 * MINUTE
-        }
+        self.config.split_merge_interval + 2 * MINUTE
     }
 }

@@ -6,7 +6,7 @@ use scheduler::{
     LabelConstraint, LabelOp, Now, PlacementRule, RegionInfo, ReplicationState, RuleBundle,
     RuleGroup, RuleRole, ScheduleConfig, Scheduler, Selector, StoreStats,
 };
-use types::{FeatureLevel, KeyRange, StoreId, limits};
+use types::{KeyRange, StoreId, limits};
 
 use super::{REPLICAS, bootstrap_scheduler, cpu_time, region};
 
@@ -29,7 +29,6 @@ pub(super) fn policy_cost(stores: u64, regions: u64) -> f64 {
     }
 
     let mut core = bootstrap_scheduler(stores, &regions);
-    core.advance_level(FeatureLevel::PLACEMENT_RULES);
     core.set_schedule_config(ScheduleConfig {
         location_labels: vec!["zone".into()],
         leader_schedule_limit: 0,

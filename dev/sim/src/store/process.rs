@@ -30,7 +30,7 @@ use raftstore::{
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
 use store_control::{Activity, Registration};
-use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, StoreId};
+use types::{ApiMode, ClusterId, FeatureLevel, StoreId};
 
 use self::{health::Health, pacing::Pacing};
 use super::{
@@ -574,7 +574,6 @@ pub(super) fn open_files(
 
     let keyring = keys.keyring().clone();
     let snapshots = Snapshots::open_with_keys(fs, &dir.join("snapshots"), disks.engine(), keyring)?
-        .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
         .with_stage_bytes_min(options.stage_bytes_min);
     Ok((keys, log, log_writer, snapshots))
 }

@@ -154,9 +154,8 @@ impl World {
         let is_down = |machine: MachineId| self.process(machine).is_none();
         let mut snapshot = ClusterSnapshot {
             cluster_id: CLUSTER.0.0,
-            state: ClusterState { api_mode: CLUSTER.1, key_mode: None },
+            state: ClusterState::new(CLUSTER.1, None),
             members: Vec::new(),
-            learners: Vec::new(),
             unreachable_members: BTreeMap::new(),
             tso_available: self.now() <= self.harness.timestamp_served_at + TIMESTAMP_TIMEOUT,
             now_ms: now.monotonic.as_millis() as u64,
@@ -164,7 +163,6 @@ impl World {
             replica_overrides: core.replica_overrides().clone(),
             levels: None,
             stores: Vec::new(),
-            binaries: BTreeMap::new(),
             unreachable_stores: BTreeMap::new(),
             removal_blockers: Vec::new(),
             plaintext_ports: Vec::new(),
@@ -175,7 +173,7 @@ impl World {
             has_much_txn_data: false,
             tls: Default::default(),
             faults: Faults {
-                problems: Some(core.problems(now).into_iter().map(ReportedProblem::new).collect()),
+                problems: core.problems(now).into_iter().map(ReportedProblem::new).collect(),
                 placement: Placement::of(core).ok()?,
                 ..Faults::default()
             },
@@ -185,8 +183,12 @@ impl World {
 
         for machine in self.harness.schedulers() {
             let scheduler::Member { id, name, .. } = self.harness.members.member_on(machine)?;
-            let is_leader = machine == self.harness.scheduler();
-            snapshot.members.push(MemberInfo { name, id, client_urls: Vec::new(), is_leader });
+            let mut member = MemberInfo::default();
+            member.name = name;
+            member.id = id;
+            member.is_leader = machine == self.harness.scheduler();
+            snapshot.members.push(member);
+
             if is_down(machine) {
                 snapshot.unreachable_members.insert(id, "down".to_owned());
             }
@@ -207,15 +209,17 @@ impl World {
 
 fn store_info(info: scheduler::StoreInfo) -> (StoreInfo, StoreStats) {
     let is_up = info.store.state == scheduler::StoreState::Up;
-    let store = StoreInfo {
-        id: info.store.id,
-        address: info.store.address,
-        status_address: info.store.status_address,
-        version: info.store.version,
-        state: if is_up { StoreState::Up } else { StoreState::Offline },
-        last_heartbeat_ms: info.last_heartbeat.map_or(0, |at| at.monotonic.as_millis() as u64),
-        labels: BTreeMap::new(),
-    };
-    let scheduler::StoreStats { capacity, available, .. } = info.stats.unwrap_or_default();
-    (store, StoreStats { capacity, available, ..StoreStats::default() })
+    let mut store = StoreInfo::default();
+    store.id = info.store.id;
+    store.address = info.store.address;
+    store.status_address = info.store.status_address;
+    store.version = info.store.version;
+    store.state = if is_up { StoreState::Up } else { StoreState::Offline };
+    store.last_heartbeat_ms = info.last_heartbeat.map_or(0, |at| at.monotonic.as_millis() as u64);
+
+    let reported = info.stats.unwrap_or_default();
+    let mut stats = StoreStats::default();
+    stats.capacity = reported.capacity;
+    stats.available = reported.available;
+    (store, stats)
 }

@@ -1,7 +1,7 @@
 //! Tests that this store's leaders work even if no client uses them, like CockroachDB's kvprober.
 //!
 //! The prober visits the leaders in key order, one per interval. It requests a ReadIndex, and
-//! sometimes also proposes an empty entry. Every release applies that entry like the one of a new
+//! sometimes also proposes an empty entry. A replica applies that entry like the one of a new
 //! leader: it changes no key, and counts as no traffic.
 
 use types::{

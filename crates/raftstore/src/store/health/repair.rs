@@ -20,8 +20,8 @@ use crate::{
     store::{Output, Store},
 };
 
-/// The number of ticks for which a replica first waits for the next bytes of its snapshot. The leader
-/// may be of an earlier release, or the snapshot may not fit. The replica then follows the log for
+/// The number of ticks for which a replica first waits for the next bytes of its snapshot. They may
+/// never arrive, for example if the snapshot does not fit. The replica then follows the log for
 /// [`PAUSE_FACTOR`] times as long. The wait doubles with each attempt, to allow for a long queue.
 const ATTEMPT_TICKS_MIN: u64 = 300;
 const ATTEMPT_TICKS_MAX: u64 = 9600;

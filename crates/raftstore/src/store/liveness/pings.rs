@@ -6,7 +6,7 @@
 //! | `Status` | `ping_ticks`, while impaired or busy | the stores with recent contact |
 //! | `Echo` | [`ECHO_TICKS`] | the stores that share any region |
 //!
-//! The messages stay separate because their recipients differ, and earlier releases expect them.
+//! The messages stay separate because their recipients differ.
 
 use std::collections::BTreeSet;
 

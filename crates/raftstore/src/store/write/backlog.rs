@@ -1,7 +1,7 @@
 //! Detects when the Raft log grows faster than this store can persist, apply or truncate it.
 //!
 //! A backlogged store rejects writes, and the other stores' leaders stop sending it entries
-//! (`full_followers.rs`). Entries can still arrive, for example from an earlier release. A follower
+//! (`full_followers.rs`). Entries can still arrive, for example if a status is lost. A follower
 //! drops them as a last resort, and the leader sends them again later.
 
 use raft::{Entry, MessageBody};

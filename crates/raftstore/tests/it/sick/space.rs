@@ -129,7 +129,6 @@ fn full_cluster_elects_leaders_and_serves_reads() {
     assert_eq!(must_get(&mut cluster, "a").unwrap(), "old");
 }
 
-/// An earlier release ignores the status of other stores.
 #[test]
 fn full_follower_drops_the_entries_of_an_unaware_leader() {
     for_each_seed(|seed| {

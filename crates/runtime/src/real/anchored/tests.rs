@@ -48,9 +48,6 @@ fn moved_node_keeps_to_its_own_directory() {
         old.fs.remove(&old.file).unwrap();
         old.fs.replace(&old.file, b"newer").unwrap();
         old.fs.create_dir_all(&old.file.with_file_name("dir")).unwrap();
-        if let Some(stable) = old.fs.stable_path(&old.data.join("node")) {
-            fs::write(stable.join("sub/library"), "").unwrap();
-        }
         assert!(old.problem().contains("renamed"), "{}", old.problem());
         new.assert_is_alone(b"new");
 

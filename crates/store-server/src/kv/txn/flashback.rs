@@ -14,13 +14,10 @@ use txn::{
     commands::{PessimisticRollback, ResolveLocks},
     flashback::Flashback,
 };
-use types::{Bytes, KeyRange, RegionError, RequestContext, StoreId, TimeStamp, limits};
+use types::{Bytes, KeyRange, RegionError, RequestContext, TimeStamp, limits};
 
 use super::{convert_txn::lock_to_proto, peers::Failure, status::Status};
 use crate::kv::{KvService, errors::ErrorResponse};
-
-/// The binary that all releases without flashback report. Such a store ignores fences.
-const BINARY_WITHOUT_FLASHBACK: &str = "tinykv-0.1.0";
 
 impl KvService {
     pub(crate) async fn kv_prepare_flashback_to_version(
@@ -60,7 +57,6 @@ impl KvService {
         flashback: Flashback,
         range: &KeyRange,
     ) -> Result<(), Error> {
-        check_binaries(&self.scheduler().store_binaries().await.map_err(retry)?)?;
         if self.predates_restore(flashback, range).await? {
             return Ok(());
         }
@@ -171,19 +167,6 @@ impl KvService {
     }
 }
 
-/// Rejects a flashback while any store would ignore its fences.
-///
-/// A feature level would also exclude such stores. But TiDB cannot cancel the job, and would stay
-/// read-only until an operator raised the level.
-fn check_binaries(binaries: &[(StoreId, String)]) -> Result<(), Error> {
-    match binaries.iter().find(|(_, binary)| binary == BINARY_WITHOUT_FLASHBACK) {
-        Some((store, binary)) => Err(Error::InvalidRequest(format!(
-            "flashback waits for store {store}, which runs {binary}; upgrade or remove that store"
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// Logs the result of a phase, and converts it to a response.
 fn respond<R: ErrorResponse>(
     phase: &str,
@@ -212,19 +195,4 @@ fn respond<R: ErrorResponse>(
 fn retry(cause: impl std::fmt::Display) -> Error {
     let reason = format!("flashback was interrupted: {cause}");
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn flashback_waits_until_every_store_is_upgraded() {
-        let mut binaries =
-            [(StoreId(1), "tinykv-0.1.1".into()), (StoreId(2), "tinykv-0.1.0".into())];
-        assert!(check_binaries(&binaries).unwrap_err().to_string().contains("store 2"));
-
-        binaries[1].1 = "tinykv-0.2.0".into();
-        check_binaries(&binaries).unwrap();
-    }
 }

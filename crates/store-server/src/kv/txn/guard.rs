@@ -480,8 +480,8 @@ impl KvService {
                 Some(encountered) => encountered,
                 None => return Ok(Some(retry())),
             },
-            // The caller may know a primary outside its prefix, because stores running an older
-            // version do not redact primaries.
+            // Stores redact a primary outside the caller's prefix, but the caller may have learned
+            // it elsewhere.
             Primary::Outside => {
                 let encountered = self.find_lock(start_ts, |lock| {
                     is_accessible(lock) && lock.primary_lock == requested_key

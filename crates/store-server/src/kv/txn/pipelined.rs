@@ -11,7 +11,7 @@ use proto::kvrpcpb::{
 use rpc::convert::context;
 use storage::ReadTarget;
 use txn::{KeyError, Read, commands::Prewrite, pipelined::read_flushed};
-use types::{FeatureLevel, Region, TimeStamp};
+use types::{Region, TimeStamp};
 
 use super::convert_txn::{self, SharedLockForm};
 use crate::kv::{
@@ -24,7 +24,7 @@ impl KvService {
     /// Writes one batch of a running transaction's mutations as locks.
     pub(crate) async fn kv_flush(&self, request: FlushRequest) -> FlushResponse {
         let context = context(request.context.as_ref());
-        let command = match flush(request, self.level()) {
+        let command = match flush(request) {
             Ok(command) => command,
             Err(reason) => return FlushResponse::from_key_error(KeyError::InvalidRequest(reason)),
         };
@@ -101,16 +101,8 @@ impl KvService {
     }
 }
 
-/// Converts a flush request for a cluster at feature level `level`.
-fn flush(request: FlushRequest, level: FeatureLevel) -> Result<Prewrite, String> {
-    if level < FeatureLevel::EXTENDED_LOCKS {
-        return Err(format!(
-            "cannot flush transaction {}: pipelined transactions need feature level {}, but the \
-             cluster is at level {level}; upgrade all nodes, then run `tinykv level raise`",
-            request.start_ts,
-            FeatureLevel::EXTENDED_LOCKS
-        ));
-    }
+/// Converts a flush request.
+fn flush(request: FlushRequest) -> Result<Prewrite, String> {
     let Some(generation) = NonZeroU64::new(request.generation) else {
         return Err(format!(
             "cannot flush transaction {}: the generation must be greater than 0",
@@ -137,13 +129,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flush_needs_the_feature_level_and_a_generation() {
+    fn flush_needs_a_generation() {
         let request = |generation| FlushRequest { start_ts: 7, generation, ..Default::default() };
-        let error = flush(request(1), FeatureLevel(4)).unwrap_err();
-        assert!(error.contains("`tinykv level raise`"), "{error}");
-        let error = flush(request(0), FeatureLevel::EXTENDED_LOCKS).unwrap_err();
+        let error = flush(request(0)).unwrap_err();
         assert!(error.contains("generation"), "{error}");
-        let command = flush(request(3), FeatureLevel::EXTENDED_LOCKS).unwrap();
+        let command = flush(request(3)).unwrap();
         assert_eq!((command.generation, command.min_commit_ts), (3, TimeStamp(8)));
     }
 }

@@ -220,7 +220,7 @@ fn report_member_clocks(world: &mut World) {
         {
             let clock_ms = world.scheduler_time(machine).wall_ms;
             world.call_scheduler(Box::new(move |core, now| {
-                core.report_clock(now, ClockSource::Member(member.id), Some(clock_ms));
+                core.report_clock(now, ClockSource::Member(member.id), clock_ms);
                 None
             }));
         }
@@ -238,7 +238,7 @@ fn poll(world: &mut World, machine: MachineId, clock: &Rc<StoreClock>) {
     let clock_ms = clock.local.wall_ms();
     let sent_at = clock.cluster.start_poll();
     world.call_scheduler(Box::new(move |core, now| {
-        core.report_clock(now, source, Some(clock_ms));
+        core.report_clock(now, source, clock_ms);
         let time = core.cluster_time(now);
         let respond = move |context: &mut ProcessContext<'_>| {
             clock.advance_to(context.now());

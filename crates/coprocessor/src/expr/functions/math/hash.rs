@@ -13,8 +13,8 @@ const ZLIB_DATA_CORRUPT: i32 = 1259;
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     Some(match sig {
         Sig::Crc32 => kernel!(|data: &[u8]| crc_fast::checksum(Crc32IsoHdlc, data)),
-        Sig::Md5 => kernel!(|data: &[u8]| types::hex::lower(&Md5::digest(data))),
-        Sig::Sha1 => kernel!(|data: &[u8]| types::hex::lower(&Sha1::digest(data))),
+        Sig::Md5 => kernel!(|data: &[u8]| hex::encode(Md5::digest(data))),
+        Sig::Sha1 => kernel!(|data: &[u8]| hex::encode(Sha1::digest(data))),
         Sig::UncompressedLength => kernel!(uncompressed_length),
         _ => return None,
     })

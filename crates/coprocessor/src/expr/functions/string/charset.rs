@@ -35,7 +35,7 @@ pub(super) fn to_binary<'a>(
     cx.reserve(text.len() * 4)?;
     let charset = site.operands[0].charset();
     charset.encode(text).map_err(|invalid| {
-        let hex = types::hex::upper(invalid);
+        let hex = hex::encode_upper(invalid);
         sql_error(INVALID_CHARACTER, format_args!("Invalid {charset} character string: '{hex}'"))
     })
 }

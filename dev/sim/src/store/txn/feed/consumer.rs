@@ -8,10 +8,10 @@ use std::{future::Future, pin::Pin, rc::Rc, time::Duration};
 use check::feed::{Base, Replay};
 use client::{
     Error, KeyLayout, RegionCache,
-    changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start, is_below_safe_point},
+    changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start},
     request::{Route, RouteQuery},
 };
-use types::{Bytes, KeyMode, KeyRange, Region, StoreId, TimeStamp};
+use types::{Bytes, Code, KeyMode, KeyRange, Region, StoreId, TimeStamp};
 
 use super::{FeedRecorder, Progress, transport};
 use crate::{
@@ -137,7 +137,7 @@ impl Consumer {
     fn on_failure(&self, feed: &Feed, error: &Error) {
         let safe_point = self.barriers.txn_safe_point();
         let since = lowest_since(feed).unwrap_or_default();
-        if is_below_safe_point(error) && since < safe_point {
+        if error.code() == Code::BelowSafePoint && since < safe_point {
             return count("feed_overtaken_by_gc");
         }
         let details = format!("feed at {since} failed with safe point {safe_point}: {error}");

@@ -64,7 +64,7 @@ pub(super) async fn send(
     Ok(outcomes.into_iter().map(|outcome| outcome.map_err(convert)).collect())
 }
 
-/// Sends a check. Some responses are those of a store that is too old for checks.
+/// Sends a check. Some responses are those of a store that declines to wait.
 pub(super) async fn check(
     client: &Client,
     store: StoreId,
