@@ -19,4 +19,6 @@ pub mod storage;
 pub use replicated::{
     ApplySettings, PersistedState, Replicated, Settings, SnapshotTask, Task, TaskResult,
 };
-pub use shell::{Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists};
+pub use shell::{
+    Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists, read_state,
+};

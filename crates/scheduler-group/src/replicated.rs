@@ -35,8 +35,8 @@
 //!
 //! # Standalone mode
 //!
-//! A standalone scheduler is a group of one and uses the same code path. Its log uses the format of
-//! the first release, which has no Raft terms. No other member can have a conflicting term, so the
+//! A standalone scheduler is a group of one and uses the same code path. Its log has no Raft terms.
+//! No other member can have a conflicting term, so the
 //! term is reset at every start without a disk write. When a second member is added, the log is
 //! converted to a Raft log by writing a snapshot (see `task.rs`).
 
@@ -303,7 +303,7 @@ impl Replicated {
     }
 
     /// Records another node's wall clock (see [`Scheduler::report_clock`]).
-    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: Option<u64>) {
+    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: u64) {
         self.scheduler.report_clock(now, source, clock_ms);
     }
 
@@ -393,8 +393,8 @@ impl Replicated {
         }
     }
 
-    /// Requests a snapshot if `record` is `ApiModeChosen`. Older binaries cannot decode that
-    /// record, but they can read the snapshot that replaces it.
+    /// Requests a snapshot if `record` is `ApiModeChosen`. The shell updates the mode in `FORMAT`
+    /// once that snapshot is durable.
     fn maybe_request_snapshot(&mut self, record: &Record) {
         if matches!(record, Record::ApiModeChosen(_)) {
             self.request_compaction();

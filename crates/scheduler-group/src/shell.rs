@@ -47,6 +47,7 @@ use crate::{
 };
 pub use create::{create, create_joining, exists};
 use disk_timer::DiskTimer;
+pub use open::read_state;
 use open::{Opened, open_directory};
 use operator_log::OperatorLog;
 use progress::{Progress, Wait};
@@ -239,7 +240,7 @@ impl SchedulerHandle {
         dir: &Path,
         mut options: Options,
     ) -> Result<SchedulerHandle> {
-        let Opened { data_dir, persisted, storage, needs_compaction } =
+        let Opened { data_dir, persisted, storage } =
             open_directory(Arc::clone(&fs), &*clock, dir, &mut options)?;
         let member_id = match data_dir.identity().owner {
             Owner::Scheduler { id } => id,
@@ -247,12 +248,6 @@ impl SchedulerHandle {
         };
 
         let shared = Arc::new(Shared::new(clock, persisted, &options, member_id)?);
-        if needs_compaction {
-            shared.input(|member, _| {
-                member.request_compaction();
-                Ok(())
-            });
-        }
 
         let cluster_id = data_dir.identity().cluster_id;
         let mut directory = Directory { fs, data_dir };
@@ -394,7 +389,7 @@ impl SchedulerHandle {
     }
 
     /// Records another node's wall clock (see [`Scheduler::report_clock`]).
-    pub fn report_clock(&self, source: scheduler::ClockSource, clock_ms: Option<u64>) {
+    pub fn report_clock(&self, source: scheduler::ClockSource, clock_ms: u64) {
         self.inner.shared.input(|member, now| {
             member.report_clock(now, source, clock_ms);
             Ok(())

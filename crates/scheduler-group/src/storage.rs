@@ -14,7 +14,7 @@
 //! data was fsynced and may have been acknowledged, so recovery fails instead of truncating. It also
 //! fails if it finds a used log that is newer than the snapshot.
 //!
-//! A member that has always been standalone uses the file format of the first release.
+//! A member that has always been standalone uses a file format without Raft terms.
 //! [`Storage::put_group_snapshot`] irreversibly converts the member's files to the group format.
 //!
 //! On a full disk, the snapshot and the log move to the `RESERVE` file. The reserve is in use
@@ -38,7 +38,7 @@ use std::{
 
 use disk::{Error, Result, sync_mark};
 use encryption::{Context, FileKind, Keyring};
-use raft::{Entry, HardState, SnapshotMeta};
+use raft::{ConfChange, Entry, EntryKind, HardState, SnapshotMeta};
 use runtime::{File, Fs, fs::write_zeros};
 use scheduler::{LogPosition, Record};
 use tracing::{debug, info, warn};
@@ -181,6 +181,56 @@ struct Checkpoint<'a> {
     group: Option<(&'a SnapshotMeta, &'a Write)>,
 }
 
+/// A member's files as they were found, before any repair.
+struct Files {
+    /// The snapshot. A standalone member's log has been replayed into it.
+    snapshot: Snapshot,
+    snapshot_len: u64,
+    has_stale_key: bool,
+    reserve: Option<Reserve>,
+    /// The log's own file, or the reserve.
+    log_path: PathBuf,
+    /// The whole log, including a torn tail.
+    bytes: Vec<u8>,
+    replayed: Replayed,
+}
+
+impl Files {
+    fn read(fs: &dyn Fs, dir: &Path, keyring: &Keyring) -> Result<Files> {
+        let decode = |path: &Path, bytes: Vec<u8>| {
+            let len = bytes.len() as u64;
+            let (bytes, key_id) = keyring
+                .unwrap_record(snapshot_context(), bytes)
+                .map_err(|error| Error::undecryptable(path, error))?;
+            let snapshot = format::decode_snapshot(&bytes)
+                .map_err(|error| format::unreadable(path, 0, &error))?;
+            Ok::<_, Error>((snapshot, len, key_id))
+        };
+        let snapshot_path = dir.join(SNAPSHOT_FILE);
+        let (mut snapshot, mut snapshot_len, key_id) =
+            decode(&snapshot_path, read(fs, &snapshot_path)?)?;
+
+        let mut log_path = dir.join(log_name(snapshot.sequence));
+        let has_reserve = exists(fs, &dir.join(RESERVE_FILE))?;
+        let reserve = if has_reserve { Some(Reserve::open(fs, dir)?) } else { None };
+        let mut reserved_log = None;
+        if let Some(reserve) = &reserve
+            && !exists(fs, &log_path)?
+            && let Some(contents) = reserve.read()?
+        {
+            (snapshot, snapshot_len, _) = decode(&reserve.path, contents.snapshot)?;
+            log_path.clone_from(&reserve.path);
+            reserved_log = Some(contents.log);
+        }
+
+        reject_used_logs(fs, dir, snapshot.sequence + 1, "SNAPSHOT is older than this log")?;
+        let bytes = reserved_log.map_or_else(|| read(fs, &log_path), Ok)?;
+        let replayed = format::replay(&bytes, &log_path, keyring, &mut snapshot)?;
+        let has_stale_key = key_id != keyring.key_id();
+        Ok(Files { snapshot, snapshot_len, has_stale_key, reserve, log_path, bytes, replayed })
+    }
+}
+
 impl Checkpoint<'_> {
     fn contents(&self, sequence: u64, keyring: &Keyring) -> Contents {
         let Checkpoint { records, position, group } = *self;
@@ -227,7 +277,7 @@ impl Storage {
     }
 
     /// Creates the files of a member that is joining a group and has not yet received a snapshot.
-    /// `records` contains only the cluster creation record. The files are plaintext, so that
+    /// Of `records`, only the cluster creation record is kept. The files are plaintext, so that
     /// [`is_initialized`](Storage::is_initialized) needs no key.
     ///
     /// # Errors
@@ -238,7 +288,8 @@ impl Storage {
         records: &[Record],
         log_bytes: u64,
     ) -> Result<Storage> {
-        let position = LogPosition(records.len() as u64);
+        let records = &records[..1];
+        let position = LogPosition(1);
         let group = Some((&SnapshotMeta::default(), &Write::default()));
         let checkpoint = Checkpoint { records, position, group };
         Storage::create_log(fs, dir, log_bytes, Keyring::default(), &checkpoint)
@@ -287,41 +338,19 @@ impl Storage {
         log_bytes: u64,
         keyring: Keyring,
     ) -> Result<Recovered> {
-        let decode = |path: &Path, bytes: Vec<u8>| {
-            let len = bytes.len() as u64;
-            let (bytes, key_id) = keyring
-                .unwrap_record(snapshot_context(), bytes)
-                .map_err(|error| Error::undecryptable(path, error))?;
-            let snapshot = format::decode_snapshot(&bytes)
-                .map_err(|error| format::unreadable(path, 0, &error))?;
-            Ok::<_, Error>((snapshot, len, key_id))
-        };
-        let snapshot_path = dir.join(SNAPSHOT_FILE);
-        let (mut snapshot, mut snapshot_len, key_id) =
-            decode(&snapshot_path, read(&*fs, &snapshot_path)?)?;
+        let Files { snapshot, snapshot_len, has_stale_key, mut reserve, log_path, bytes, replayed } =
+            Files::read(&*fs, dir, &keyring)?;
+
         // If the previous process crashed between a rename and the directory fsync, the rename may
         // not be durable yet.
         fs.sync_dir(dir).map_err(|error| io_error("sync", dir, error))?;
-
-        let mut log_path = dir.join(log_name(snapshot.sequence));
-        let has_reserve = exists(&*fs, &dir.join(RESERVE_FILE))?;
-        let mut reserve = if has_reserve { Some(Reserve::open(&*fs, dir)?) } else { None };
-        let mut reserved_log = None;
-        if let Some(reserve) = &mut reserve {
-            if exists(&*fs, &log_path)? {
-                reserve.deactivate()?;
-            } else if let Some(contents) = reserve.read()? {
-                (snapshot, snapshot_len, _) = decode(&reserve.path, contents.snapshot)?;
-                reserve.persist_headers()?;
-                log_path.clone_from(&reserve.path);
-                reserved_log = Some(contents.log);
-            }
+        match &mut reserve {
+            Some(reserve) if reserve.path == log_path => reserve.persist_headers()?,
+            Some(reserve) => reserve.deactivate()?,
+            None => {}
         }
 
         let sequence = snapshot.sequence;
-        reject_used_logs(&*fs, dir, sequence + 1, "SNAPSHOT is older than this log")?;
-        let bytes = reserved_log.map_or_else(|| read(&*fs, &log_path), Ok)?;
-        let replayed = format::replay(&bytes, &log_path, &keyring, &mut snapshot)?;
         let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
         let tail = &bytes[replayed.len as usize..];
         let tail = tail.strip_prefix(&sync_mark::encode(sequence, replayed.len)).unwrap_or(tail);
@@ -343,7 +372,6 @@ impl Storage {
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
         debug!(sequence, records = records.len(), truncated_bytes, "replayed the scheduler log");
-        let has_stale_key = key_id != keyring.key_id();
         let mut storage = Storage {
             fs,
             dir: dir.to_owned(),
@@ -377,6 +405,33 @@ impl Storage {
         let Write { hard_state, entries } = raft_state;
         let group = meta.map(|base| GroupLog { base, hard_state, entries });
         Ok(Recovered { storage, records, position, group, truncated_bytes })
+    }
+
+    /// Returns the records that are known to be committed, and changes no file.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open_with_keys`](Storage::open_with_keys).
+    pub(crate) fn read_committed(
+        fs: &dyn Fs,
+        dir: &Path,
+        keyring: &Keyring,
+    ) -> Result<Vec<Record>> {
+        let Files { snapshot, log_path, replayed, .. } = Files::read(fs, dir, keyring)?;
+        let unreadable = |error| format::unreadable(&log_path, 0, &error);
+
+        let mut records = snapshot.records;
+        for entry in replayed.entries.iter().filter(|it| it.index <= replayed.hard_state.commit) {
+            let encoded = match entry.kind {
+                EntryKind::Normal => entry.data.clone(),
+                EntryKind::ConfChange => {
+                    ConfChange::decode(&entry.data).map_err(unreadable)?.context
+                }
+            };
+            if !encoded.is_empty() {
+                records.extend(decode_records(&encoded).map_err(unreadable)?);
+            }
+        }
+        Ok(records)
     }
 
     /// Returns the directory that contains the files.

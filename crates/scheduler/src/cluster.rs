@@ -45,13 +45,13 @@ pub(crate) struct Cluster {
     /// Whether the first store has bootstrapped the cluster.
     pub(crate) bootstrapped: bool,
     pub(crate) api_mode: ApiMode,
-    /// Whether a store has requested API mode v1 and is about to join. This flag is not persisted,
-    /// because older binaries could not decode a record for it. Losing the flag is harmless,
-    /// because the store's API mode is checked again when the store joins.
+    /// Whether a store has requested API mode v1 and is about to join. This flag is not persisted.
+    /// Losing it is harmless, because the store's API mode is checked again when the store joins.
     pub(crate) is_v1_reserved: bool,
     /// The cluster's feature level, which determines the formats that nodes may write.
     pub(crate) level: FeatureLevel,
-    /// The feature level at which the cluster was created, if it was recorded.
+    /// The feature level at which the cluster was created, if it was recorded. tinykv 0.5.0 needs it
+    /// after a rollback, and otherwise only the migration reads it.
     pub(crate) initial_level: Option<FeatureLevel>,
     pub(crate) config: ClusterConfig,
     /// The key mode (raw or transactional) pinned by the first write.
@@ -242,7 +242,7 @@ impl Cluster {
         if *bootstrapped {
             records.push(Record::Bootstrapped);
         }
-        if *level > FeatureLevel::FIRST {
+        if *level > FeatureLevel::default() {
             records.push(Record::LevelRaised(*level));
         }
         records.extend(self.initial_level.map(Record::InitialLevel));

@@ -97,6 +97,19 @@ pub enum Error {
         /// One of the regions that depend on that store.
         region: RegionId,
     },
+    /// The store runs a release that cannot work with this one. The store prints this message with
+    /// its own error catalogue, so the message has the remedy.
+    #[error(
+        "store {id} runs {binary}, which is too old for a rolling upgrade: stop all nodes that run \
+         a release before 0.5.0, and start them with tinykv {}",
+        env!("CARGO_PKG_VERSION")
+    )]
+    OldRelease {
+        /// The store that needs an upgrade.
+        id: StoreId,
+        /// The store's binary, as in `tinykv-0.4.0`.
+        binary: String,
+    },
     /// The store's binary does not support the cluster's feature level.
     #[error(
         "store {id} supports feature levels up to {supported_level}, but the cluster is at level \
@@ -307,6 +320,7 @@ impl Error {
             | Error::StoreNotFound { .. }
             | Error::OperatorNotFound { .. }
             | Error::KeyspaceNotFound
+            | Error::OldRelease { .. }
             | Error::StoreTooOld { .. }
             | Error::SchedulerTooOld { .. }
             | Error::StoreUnreachable { .. }
@@ -336,7 +350,10 @@ impl Error {
             Error::MemberExists { .. } => Code::MemberKnown,
             Error::MemberRemoved { .. } => Code::MemberGone,
             Error::Inconsistent { .. } => Code::Corrupt,
-            Error::StoreTooOld { .. } | Error::SchedulerTooOld { .. } => Code::NewerFormat,
+            // Old stores do not know `PeerTooOld`.
+            Error::OldRelease { .. }
+            | Error::StoreTooOld { .. }
+            | Error::SchedulerTooOld { .. } => Code::NewerFormat,
             Error::LevelNotSupported { .. } => Code::LevelNotKnown,
             Error::DuplicateStore { .. } | Error::OutdatedData { .. } => Code::OutdatedData,
             Error::StoreUnreachable { .. } => Code::StoreNotReached,

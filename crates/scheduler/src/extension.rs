@@ -76,14 +76,14 @@ pub(crate) trait Stored {
     fn into_record(self, key: String) -> Record;
 }
 
-/// A setting, which can be written at every feature level.
+/// A setting.
 impl Stored for String {
     fn into_record(self, name: String) -> Record {
         Record::SettingPut { name, value: self }
     }
 }
 
-/// An item of the global configuration, which needs [`types::FeatureLevel::SCHEDULER_METADATA`].
+/// An item of the global configuration.
 impl Stored for Bytes {
     fn into_record(self, key: String) -> Record {
         assert!(key.starts_with("/tinykv/"), "PD's clients could overwrite the item {key}");
@@ -128,6 +128,7 @@ mod tests {
             restores::{HistoryGap, RestoredRange},
         },
         recovery::PendingRecovery,
+        scheduler::migration::LocksInMemory,
         stores::{
             eviction::{AutomaticEvictions, ManualEvictions},
             labels::{AssignedLabels, ExclusiveStoreIds},
@@ -159,6 +160,7 @@ mod tests {
         check(AssignedLabels(StoreId(7)), labels, "store-labels-7", "zone=a,rack=2");
         check(TimeSteps, vec![TimeStep { end_ms: 900, skipped_ms: 50 }], "tso-steps", "900:50");
         check(DefaultLifeTimeApplies, true, "gc-by-default", "true");
+        check(LocksInMemory, false, "pessimistic-txn.in-memory", "false");
         check(TidbAbsentSince, Some(900), "tidb-absent-since", "900");
         check(TidbAbsentSince, None, "tidb-absent-since", "");
         check(LeaderPriorities, vec![(4001, -1), (1, 5)], "leader-priorities", "4001:-1,1:5");

@@ -8,8 +8,8 @@
 //! name. A request to set a service safe point below the txn safe point is ignored, so the txn safe
 //! point is always the lowest one.
 //!
-//! Two more kinds of entry are stored as service safe points, so that older members replicate and
-//! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
+//! Two more kinds of entry are stored as service safe points, so that they expire in the same
+//! way. A *client barrier* protects the open transactions of one tinykv client. The *other
 //! collector* entry records that a client such as TiDB runs its own GC.
 //!
 //! The open transactions of TiDB's servers act as barriers too (see `gc/tidb.rs`). This

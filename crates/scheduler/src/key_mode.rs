@@ -18,7 +18,7 @@ use std::{
 };
 
 use types::{
-    ApiMode, FeatureLevel, KeyRange, StoreId,
+    ApiMode, KeyRange, StoreId,
     key::{self, RangeSet},
     marks::mutant,
 };
@@ -118,14 +118,6 @@ impl Cluster {
         }
 
         let is_released = self.key_mode.is_none() && !self.has_raw_bounds();
-        let level = self.level;
-        let needed = FeatureLevel::KEY_MODE_RELEASE;
-        if !is_released && level < needed {
-            return Err(Error::invalid(format!(
-                "releasing the key mode needs feature level {needed}, but the cluster is at \
-                 level {level}; upgrade all nodes, then run `tinykv level raise`"
-            )));
-        }
 
         // The bounds of a rule are encoded for the current mode.
         let mut rules = rules.bundles().values().flat_map(|bundle| bundle.rules.iter());

@@ -15,7 +15,7 @@
 //! | `schedule` | Operators, and the progress of the checkers and balancers |
 //!
 //! They share the regions and modes in `cluster`. State that must not prevent a rollback is stored
-//! through `extension`.
+//! through `extension`. `scheduler/migration.rs` updates the state of earlier releases.
 //!
 //! # Durability
 //!
@@ -122,7 +122,7 @@ pub use schedule::{
 pub use scheduler::{Scheduler, StateCopy};
 pub use stores::{
     Fault, JoinOutcome, JoinRequest, ProbeResult, Responder, STANDBY_LEASE, Store, StoreFilter,
-    StoreInfo, StoreState, StoreStats,
+    StoreInfo, StoreState, StoreStats, is_old_release,
 };
 pub use time::{ClockSource, Correction, IdBatch, RecoveryOutcome};
 

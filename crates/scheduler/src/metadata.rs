@@ -1,7 +1,5 @@
 //! Small values that the scheduler stores for clients: the external timestamp, the global
 //! configuration and the standby state. Submodules hold keyspaces and the records of lost history.
-//!
-//! Writing a value requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
 
 pub(crate) mod deletions;
 mod keyspace;
@@ -10,7 +8,7 @@ pub(crate) mod restores;
 use std::{collections::BTreeMap, sync::Arc};
 
 use types::{
-    Bytes, FeatureLevel, TimeStamp,
+    Bytes, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     standby::Standby,
 };
@@ -18,7 +16,7 @@ use types::{
 use crate::{
     Error, PlacementRule, Record, Result, RuleGroup, Selector,
     cluster::Cluster,
-    rules::{Rules, decode_override, needs_selectors},
+    rules::{Rules, decode_override},
 };
 pub use keyspace::Keyspace;
 pub(crate) use keyspace::Keyspaces;
@@ -60,7 +58,7 @@ pub enum MetadataChange {
         /// The new rules, ordered by index and ID.
         rules: Arc<[PlacementRule]>,
     },
-    /// Replaces the standby state. Requires [`FeatureLevel::STANDBY`].
+    /// Replaces the standby state.
     Standby(Standby),
 }
 
@@ -137,7 +135,7 @@ impl Metadata {
         cluster: &Cluster,
         changes: BTreeMap<String, Option<Bytes>>,
     ) -> Result<Vec<Record>> {
-        cluster.check_metadata_level("store global configuration")?;
+        cluster.check_bootstrapped()?;
 
         // Check the size that the configuration would have after the changes.
         let kept = self.config.iter().filter(|(key, _)| !changes.contains_key(*key));
@@ -182,7 +180,7 @@ impl Metadata {
         cluster: &Cluster,
         state: Standby,
     ) -> Result<Option<Record>> {
-        cluster.check_level("make the cluster a standby", FeatureLevel::STANDBY)?;
+        cluster.check_bootstrapped()?;
         let is_next = state.revision == self.standby.revision + 1;
         Ok(is_next.then_some(Record::Metadata(MetadataChange::Standby(state))))
     }
@@ -204,13 +202,10 @@ impl MetadataChange {
             }
             MetadataChange::RulesPut { id, rules } => {
                 let count = u32::try_from(rules.len()).expect("the rule count should be limited");
-                let has_selectors = needs_selectors(id, rules);
-                out.u8(if has_selectors { 7 } else { 5 }).bytes(id.as_bytes()).u32(count);
+                out.u8(7).bytes(id.as_bytes()).u32(count);
                 for rule in rules.iter() {
                     rule.encode_into(out);
-                    if has_selectors {
-                        rule.selector.encode_into(out);
-                    }
+                    rule.selector.encode_into(out);
                 }
                 out
             }
@@ -228,6 +223,7 @@ impl MetadataChange {
                 let overrides = decode_override(bytes)?;
                 MetadataChange::RuleGroupPut { id, group: RuleGroup { index, overrides } }
             }
+            // Kind 5 has no selectors. It is no longer written.
             kind @ (5 | 7) => {
                 let id = bytes.text()?;
                 let mut rules = Vec::new();

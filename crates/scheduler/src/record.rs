@@ -489,22 +489,6 @@ mod tests {
                 Record::Metadata(MetadataChange::RulesPut {
                     id: "g".into(),
                     rules: [PlacementRule {
-                        id: "r".into(),
-                        index: 2,
-                        overrides: true,
-                        range: KeyRange::new("a", ""),
-                        count: 5,
-                        selector: Selector::default(),
-                    }]
-                    .into(),
-                }),
-                "16 05 00000001 'g' 00000001 00000001 'r' 0000000000000002 01 00000001 'a' \
-                 00000000 00000005",
-            ),
-            (
-                Record::Metadata(MetadataChange::RulesPut {
-                    id: "g".into(),
-                    rules: [PlacementRule {
                         selector: Selector {
                             role: RuleRole::Learner,
                             constraints: vec![LabelConstraint::new(
@@ -574,6 +558,24 @@ mod tests {
             assert_eq!(Record::decode(&mut reader), Ok(record));
             assert_eq!(reader.finish(), Ok(()));
         }
+    }
+
+    #[test]
+    fn rules_without_selectors_are_still_decoded() {
+        let stored = bytes(
+            "16 05 00000001 'g' 00000001 00000001 'r' 0000000000000002 01 00000001 'a' 00000000 \
+             00000005",
+        );
+        let rule = PlacementRule {
+            id: "r".into(),
+            index: 2,
+            overrides: true,
+            range: KeyRange::new("a", ""),
+            count: 5,
+            selector: Selector::default(),
+        };
+        let change = MetadataChange::RulesPut { id: "g".into(), rules: [rule].into() };
+        assert_eq!(Record::decode(&mut Reader::new(&stored)), Ok(Record::Metadata(change)));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use std::{
 };
 
 use types::{
-    FeatureLevel, KeyRange,
+    KeyRange,
     codec::{DecodeError, Reader, Writer},
     key,
     limits::REPLICAS_MAX,
@@ -194,12 +194,7 @@ impl RuleView<'_> {
                 continue;
             }
 
-            self.cluster.check_metadata_level("change placement rules")?;
-            if needs_selectors(&id, &bundle.rules) {
-                let action =
-                    "set placement rules with constraints, roles or isolation, or in group pd";
-                self.cluster.check_level(action, FeatureLevel::PLACEMENT_RULES)?;
-            }
+            self.cluster.check_bootstrapped()?;
             if id == DEFAULT_RULE_GROUP
                 && let Some(rule) = bundle.rules.iter().find(|rule| rule.id == DEFAULT_RULE)
             {
@@ -332,13 +327,6 @@ impl RuleView<'_> {
         bundle.upgrade_index(group);
         let rules = Arc::make_mut(&mut bundle.rules);
         rules.sort_by(|left, right| (left.index, &left.id).cmp(&(right.index, &right.id)));
-
-        // The older record has no constraints, and the cluster has no TiFlash stores to exclude.
-        if self.cluster.level < FeatureLevel::PLACEMENT_RULES {
-            for rule in rules {
-                rule.selector.constraints.retain(|constraint| !constraint.only_excludes_tiflash());
-            }
-        }
         Ok(())
     }
 }
@@ -447,12 +435,6 @@ fn implied_rule(count: u32) -> PlacementRule {
 /// Returns whether the default group has these rules even if they are not stored.
 fn is_implied(rules: &[PlacementRule]) -> bool {
     rules.iter().all(|rule| *rule == implied_rule(rule.count))
-}
-
-/// Returns whether a group's rules need the record of [`FeatureLevel::PLACEMENT_RULES`].
-pub(crate) fn needs_selectors(group: &str, rules: &[PlacementRule]) -> bool {
-    rules.iter().any(|rule| !rule.selector.is_plain())
-        || (group == DEFAULT_RULE_GROUP && !is_implied(rules))
 }
 
 impl PlacementRule {

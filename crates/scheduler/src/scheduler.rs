@@ -11,6 +11,7 @@ mod cluster;
 mod etcd;
 mod gc;
 mod metadata;
+pub(crate) mod migration;
 mod regions;
 mod rules;
 mod schedule;
@@ -20,7 +21,7 @@ mod time;
 use std::sync::Arc;
 
 use runtime::Rng;
-use types::{ApiMode, ClusterId, marks::mutant};
+use types::{ApiMode, ClusterId, FeatureLevel, marks::mutant};
 
 use crate::{
     LogPosition, MetadataChange, Now, Record, RegionInfo, Result,
@@ -114,9 +115,17 @@ impl From<Vec<Record>> for StateCopy {
 }
 
 impl Scheduler {
-    /// Creates the scheduler of a new cluster. The `Created` record is not put in the outbox,
-    /// because every snapshot starts with that record.
+    /// Creates the scheduler of a new cluster. The outbox is empty, so the caller must persist a
+    /// [`snapshot`](Scheduler::snapshot).
     pub fn new(cluster_id: ClusterId, api_mode: ApiMode) -> Scheduler {
+        let mut scheduler = Scheduler::empty(cluster_id, api_mode);
+        scheduler.cluster.level = FeatureLevel::OLDEST;
+        scheduler.cluster.initial_level = Some(FeatureLevel::OLDEST);
+        scheduler
+    }
+
+    /// Returns the state after the `Created` record.
+    pub(crate) fn empty(cluster_id: ClusterId, api_mode: ApiMode) -> Scheduler {
         Scheduler {
             cluster_id,
             cluster: Cluster { api_mode, ..Cluster::default() },
@@ -151,7 +160,7 @@ impl Scheduler {
             return Err("the first record is not a cluster creation record".into());
         };
 
-        let mut scheduler = Scheduler::new(cluster_id, api_mode);
+        let mut scheduler = Scheduler::empty(cluster_id, api_mode);
         for record in records {
             scheduler.apply(&record)?;
         }
@@ -229,15 +238,16 @@ impl Scheduler {
     }
 
     /// Prepares this scheduler to serve as the leader. Skips the rest of the ID and TSO windows,
-    /// since the previous leader may have allocated from them.
+    /// since the previous leader may have allocated from them. Also migrates the state of an
+    /// earlier release, so the caller must take the outbox afterwards.
     pub fn become_leader(&mut self) {
         self.etcd.become_leader();
         self.stores.forget_token_polls();
         self.releaser.cancel();
-        if mutant!("new_leader_reuses_id_window") {
-            return;
+        if !mutant!("new_leader_reuses_id_window") {
+            self.time.restart();
         }
-        self.time.restart();
+        self.migrate();
     }
 
     /// Applies a record and queues it in the outbox to be written to the log. Skips a setting

@@ -10,6 +10,7 @@ mod join;
 pub(crate) mod labels;
 mod lifecycle;
 mod problems;
+mod release;
 mod standby;
 mod store;
 
@@ -30,6 +31,7 @@ pub(crate) use health::{Health, Liveness, is_pending};
 pub(crate) use join::AddressClaim;
 pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub(crate) use labels::{ExclusiveStores, is_exclusive};
+pub use release::is_old_release;
 pub use standby::STANDBY_LEASE;
 use standby::TokenPoll;
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
@@ -67,7 +69,8 @@ pub(crate) struct KnownStore {
     /// or, before the first heartbeat, the time when this scheduler first saw the store.
     pub(crate) last_seen: Option<Duration>,
     /// The highest supported feature level that the store reported since the scheduler started.
-    pub(crate) supported_level: FeatureLevel,
+    /// Only tinykv's stores report one.
+    pub(crate) supported_level: Option<FeatureLevel>,
     /// The split thresholds that the store reported since the scheduler started.
     pub(crate) split_thresholds: Option<SplitThresholds>,
     /// The latest incarnation of the store's data directory, or `None` if the store has never

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use runtime::Rng;
-use types::{FeatureLevel, Peer, PeerId, PeerRole, RegionId, StoreId};
+use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use crate::{
     FilterReason, Instruction, OperatorInfo, PeerChange, PeerChangeKind, RegionInfo, Scheduler,
@@ -68,11 +68,6 @@ pub fn decide(
     let draft = Draft { steps, depends_on: crate::LogPosition::default() };
     let operator = Operator::new(&plan, draft, region, Duration::ZERO);
     Some(operator.info(Status::Running))
-}
-
-/// Raises the cluster's feature level, whether or not the stores support it.
-pub fn set_level(scheduler: &mut Scheduler, level: FeatureLevel) {
-    scheduler.advance_level(level);
 }
 
 /// Returns the most store comparisons that any scheduling step has made.

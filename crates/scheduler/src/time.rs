@@ -14,7 +14,7 @@ mod windows;
 use std::time::Duration;
 
 use types::{
-    FeatureLevel, TimeStamp,
+    TimeStamp,
     limits::{TSO_COUNT_MAX, TSO_WINDOW},
 };
 
@@ -119,11 +119,8 @@ impl Time {
         self.oracle.next_window(now).map(|end_ms| Record::TsoWindow { end_ms })
     }
 
-    /// Returns a clock correction, if one is due and `level` can store it.
-    pub(crate) fn next_correction(&self, now: Now, level: FeatureLevel) -> Option<Record> {
-        if level < FeatureLevel::CLOCK_CORRECTION {
-            return None;
-        }
+    /// Returns a clock correction, if one is due.
+    pub(crate) fn next_correction(&self, now: Now) -> Option<Record> {
         self.oracle.next_correction(now).map(Record::ClockCorrected)
     }
 

@@ -23,7 +23,6 @@
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, PeerStatus, ProgressKind, ProposeError};
 use scheduler::{Error, Member, Now, Record, Response, Result};
 use types::{
-    FeatureLevel,
     limits::SCHEDULER_ELECTION_TICKS,
     marks::{mutant, sometimes},
 };
@@ -82,7 +81,10 @@ impl Replicated {
         if self.learners().any(|learner| !self.has_caught_up(&learner)) {
             return Err(Error::Busy { reason: "another member is still joining" });
         }
-        self.prepare_group()?;
+        if self.is_standalone {
+            self.checkpoint_reasons.converts_to_group = true;
+            return Err(CONF_CHANGE_PENDING);
+        }
 
         let mut id = self.scheduler.alloc_id(1)?.value.first;
         // The first member's ID did not come from the allocator, so skip IDs that are already used.
@@ -100,28 +102,6 @@ impl Replicated {
         )?;
         self.drain_ready(now)?;
         Ok(Response { value: member, after: self.scheduler.position() })
-    }
-
-    /// Prepares for adding a member by checking the feature level and converting a standalone log
-    /// to the group format.
-    fn prepare_group(&mut self) -> Result<()> {
-        if self.scheduler.level() < FeatureLevel::SCHEDULER_MEMBERS {
-            if self.scheduler.is_bootstrapped().value {
-                return Err(Error::invalid(format!(
-                    "cannot add a scheduler member: feature level {} is required but the cluster \
-                     is at level {}; upgrade all nodes, then run `tinykv level raise`",
-                    FeatureLevel::SCHEDULER_MEMBERS,
-                    self.scheduler.level()
-                )));
-            }
-            self.scheduler.advance_level(FeatureLevel::SCHEDULER_MEMBERS);
-            self.drain_outbox();
-        }
-        if self.is_standalone {
-            self.checkpoint_reasons.converts_to_group = true;
-            return Err(CONF_CHANGE_PENDING);
-        }
-        Ok(())
     }
 
     /// Records a member's current name and address. Does nothing if both are unchanged or the

@@ -3,9 +3,9 @@
 use std::{path::Path, sync::Arc};
 
 use disk::data_dir::{DataDir, Expected, LockedDir, Role};
-use encryption::Keyring;
+use encryption::{DirKeys, Keyring, MasterKeys};
 use runtime::{Clock, Fs, Rng};
-use scheduler::{Error, Result, Scheduler};
+use scheduler::{Error, LogPosition, Result, Scheduler};
 use types::{ApiMode, ClusterId};
 
 use super::{Options, create, recover};
@@ -16,8 +16,21 @@ pub(super) struct Opened {
     pub(super) data_dir: DataDir,
     pub(super) persisted: PersistedState,
     pub(super) storage: Storage,
-    /// Whether the log may still hold the `ApiModeChosen` record, which older binaries cannot read.
-    pub(super) needs_compaction: bool,
+}
+
+/// Returns the committed state in `dir`, without locking or changing the directory.
+///
+/// # Errors
+/// Returns `Storage` if the files are missing, corrupt or undecryptable.
+pub fn read_state(fs: &dyn Fs, dir: &Path, masters: &MasterKeys) -> Result<Scheduler> {
+    let keys = DirKeys::read(fs, dir, masters);
+    let keys = keys.map_err(|error| disk::Error::undecryptable(dir, error))?;
+    let keyring = keys.map(|set| set.keyring()).unwrap_or_default();
+
+    let records = Storage::read_committed(fs, dir, &keyring)?;
+    let position = LogPosition(records.len() as u64);
+    let corrupt = |detail| disk::Error::Corrupt { path: dir.to_owned(), detail };
+    Ok(Scheduler::recover(records, position).map_err(corrupt)?)
 }
 
 /// Locks and opens `dir`. Creates a new cluster if the directory is empty.
@@ -62,7 +75,7 @@ fn open_locked(
         keyring,
     )?;
     let persisted = PersistedState { scheduler, group: None };
-    Ok(Opened { data_dir, persisted, storage, needs_compaction: false })
+    Ok(Opened { data_dir, persisted, storage })
 }
 
 /// Opens a directory that has a `FORMAT` file, and checks that file against the recovered state.
@@ -102,7 +115,7 @@ fn open_existing(
 
     let api_mode = (!options.adopts_api_mode).then_some(options.api_mode);
     data_dir.check(&Expected { api_mode, ..expected })?;
-    Ok(Opened { data_dir, persisted, storage, needs_compaction: was_interrupted })
+    Ok(Opened { data_dir, persisted, storage })
 }
 
 /// Opens a directory that has a snapshot but no `FORMAT` file, and writes that file.
@@ -133,7 +146,7 @@ fn open_without_format(
 
     let identity = create::identity(&persisted.scheduler, options.member.id);
     let data_dir = locked.create(identity)?;
-    Ok(Opened { data_dir, persisted, storage, needs_compaction: false })
+    Ok(Opened { data_dir, persisted, storage })
 }
 
 /// Generates a cluster ID as PD does, from the Unix time in seconds and 32 random bits. The ID is

@@ -12,7 +12,7 @@ use std::{
 };
 
 use runtime::sim::{SimClock, SimFs};
-use scheduler::{ClusterConfig, Instruction, Record, RegionInfo, Store, StoreFilter, StoreStats};
+use scheduler::{ClusterConfig, Instruction, RegionInfo, Store, StoreFilter, StoreStats};
 use testkit::eventually_blocking;
 use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
@@ -356,7 +356,6 @@ fn chosen_api_mode_is_persisted_despite_interruption() {
     let env = TestEnv::new();
     let adopting = || Options { adopts_api_mode: true, ..options() };
     let handle = env.open_with(adopting()).unwrap();
-    let dir = Path::new("/data/scheduler");
     let format = Path::new("/data/scheduler/FORMAT");
     let before = env.fs.read(format).unwrap().unwrap();
     for requested in [ApiMode::V2, ApiMode::V1, ApiMode::V1Ttl] {
@@ -366,11 +365,6 @@ fn chosen_api_mode_is_persisted_despite_interruption() {
         );
     }
     drop(handle);
-    // Older binaries must be able to open this directory, so it must not contain the
-    // `ApiModeChosen` record.
-    let found = Storage::open(Arc::new(env.fs.clone()), dir, SCHEDULER_LOG_BYTES).unwrap().records;
-    assert!(matches!(found[0], Record::Created { api_mode: ApiMode::V2, .. }), "{found:?}");
-    assert!(!found.contains(&Record::ApiModeChosen(ApiMode::V2)), "{found:?}");
     let after = env.fs.read(format).unwrap().unwrap();
     assert_ne!(before, after);
 

@@ -76,7 +76,7 @@ fn files_match_golden_encoding() {
     append(&mut storage, [2, 3]).unwrap();
     let hex = |name: &str| {
         let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
-        types::hex::lower(&bytes)
+        hex::encode(&bytes)
     };
     // Each frame has a length, checksum and version. The snapshot payload has a type, sequence
     // number, position and count, followed by length-prefixed records.
@@ -437,7 +437,7 @@ mod group {
         storage.write(&write(3, vec![entry(6, 3, b"ab")])).unwrap();
         let hex = |name: &str| {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
-            types::hex::lower(&bytes)
+            hex::encode(&bytes)
         };
 
         // The snapshot frame starts with a length, checksum and version. Its payload has a type and
@@ -636,4 +636,26 @@ fn reserve_outlasts_crashes_while_a_foreign_file_takes_all_space() {
         append(&mut storage, 0..9000).unwrap();
         assert_eq!(open_with(&fs, &keyring).unwrap().position, storage.position);
     }
+}
+
+#[test]
+fn reading_returns_only_committed_records_and_repairs_nothing() {
+    let fs = SimFs::new();
+    fs.create_dir_all(dir()).unwrap();
+    let mut storage =
+        Storage::create_joining(Arc::new(fs.clone()), dir(), &[CREATED], 1 << 20).unwrap();
+
+    let entry = |index| {
+        let mut batch = Batch::new(LogPosition(index));
+        batch.push(&Record::IdWindow { end: index });
+        Entry { index, term: 1, kind: EntryKind::Normal, data: batch.into_data().into() }
+    };
+    let hard_state = HardState { term: 1, vote: 0, commit: 1 };
+    storage.write(&Write { hard_state, entries: vec![entry(1), entry(2)] }).unwrap();
+    storage.log.write_all_at(b"a torn write", storage.len).unwrap();
+    let before = fs.read(&storage.log_path).unwrap();
+
+    let records = Storage::read_committed(&fs, dir(), &Keyring::default()).unwrap();
+    assert_eq!(records, [CREATED, Record::IdWindow { end: 1 }]);
+    assert_eq!(fs.read(&storage.log_path).unwrap(), before);
 }

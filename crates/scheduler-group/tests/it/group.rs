@@ -22,9 +22,9 @@ use std::{
 
 use goldenscript::{Context, Runner};
 use runtime::Rng;
-use scheduler::{LogPosition, Member, Now, Response, Scheduler, Store};
+use scheduler::{LogPosition, Member, Now, Response, Scheduler};
 use scheduler_group::Replicated;
-use types::{ApiMode, StoreId, TimeStamp, limits};
+use types::{TimeStamp, limits};
 
 use machine::{Machine, START_MS};
 
@@ -61,9 +61,6 @@ enum Command {
     Tso(usize),
     /// Requests an ID from a member. Example: id 1
     Id(usize),
-    /// Asks a member to bootstrap the cluster with a store at the first feature level. Example:
-    /// bootstrap 1
-    Bootstrap(usize),
     /// Asks a member to write a word to the replicated settings. Example: write 1 hello
     Write { member: usize, word: String },
     /// Asks a member to read the word that `write` wrote. Example: read 1
@@ -382,11 +379,6 @@ impl Runner for World {
             Command::Tso(member) => self.request(*member, |s, now| s.tso(now, 1), format_timestamp),
             Command::Id(member) => {
                 self.request(*member, |s, _| s.alloc_id(1), |ids| ids.first.to_string());
-            }
-            Command::Bootstrap(member) => {
-                let store = Store { id: StoreId(1), address: "s".into(), ..Store::default() };
-                let bootstrap = |s: &mut Scheduler, _| s.bootstrap(store, Vec::new(), ApiMode::V1);
-                self.request(*member, bootstrap, |()| "bootstrapped".into());
             }
             Command::Write { member, word } => {
                 let settings = BTreeMap::from([("word".to_owned(), word.clone())]);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use types::{FeatureLevel, Region, RegionId};
+use types::{Region, RegionId};
 
 use super::Cluster;
 use crate::ScheduleConfig;
@@ -175,9 +175,7 @@ impl Cluster {
                 self.history.split_at.remove(&other.id);
             }
 
-            // Without merges, a stale range always overlaps the region that replaced it.
-            let may_merge = self.level >= FeatureLevel::REGION_MERGE;
-            if leaves_gap && may_merge {
+            if leaves_gap {
                 let evicted = &mut self.history.evicted;
                 if evicted.len() == EVICTED_MAX {
                     evicted.pop_front();

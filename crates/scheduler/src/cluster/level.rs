@@ -1,5 +1,5 @@
-//! The cluster's feature level ([`types::level`]). The first store sets it, an administrator can
-//! raise it, and it never decreases.
+//! The cluster's feature level ([`types::level`]). A new cluster starts at the highest level that its
+//! scheduler and its first store support. An administrator can raise it, and it never decreases.
 //!
 //! Each store reports its highest supported level when it registers, and periodically afterwards.
 //! These reports are not persisted. A store that has not reported since the scheduler started is
@@ -26,7 +26,8 @@ impl Cluster {
         let stores = stores.all().values();
         let stores = stores.filter(|known| known.store.state != StoreState::Tombstone);
         let stores = stores.map(|known| {
-            (known.store.id, known.store.address.clone(), known.supported_level.max(self.level))
+            let supported = known.supported_level.unwrap_or(self.level).max(self.level);
+            (known.store.id, known.store.address.clone(), supported)
         });
         Ok(Levels { cluster: self.level, stores: stores.collect() })
     }
@@ -65,24 +66,5 @@ impl Cluster {
         } else {
             Ok(())
         }
-    }
-
-    /// Rejects `action` unless the cluster may write the records of
-    /// [`FeatureLevel::SCHEDULER_METADATA`].
-    pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
-        self.check_level(action, FeatureLevel::SCHEDULER_METADATA)
-    }
-
-    /// Rejects `action` unless the cluster has reached the feature level `needed`.
-    pub(crate) fn check_level(&self, action: &str, needed: FeatureLevel) -> Result<()> {
-        self.check_bootstrapped()?;
-        let level = self.level;
-        if level < needed {
-            return Err(Error::invalid(format!(
-                "cannot {action}: feature level {needed} is required but the cluster is at level \
-                 {level}; upgrade all nodes, then run `tinykv level raise`"
-            )));
-        }
-        Ok(())
     }
 }

@@ -1,7 +1,5 @@
 //! The reasons for which an etcd request is rejected.
 
-use types::FeatureLevel;
-
 use super::limits::{
     KEY_BYTES_MAX, LEASES_MAX, RESPONSE_BYTES_MAX, STREAM_WATCHERS_MAX, TXN_OPS_MAX, VISITS_MAX,
 };
@@ -76,17 +74,7 @@ pub enum Rejection {
          a Put outside a Txn"
     )]
     SafePointView,
-    /// No store has joined yet, so the cluster's feature level is unknown.
+    /// No store has joined yet.
     #[error("cannot write etcd keys or leases: cluster is not bootstrapped; start a store")]
     NotBootstrapped,
-    /// The cluster's feature level has no log record for the etcd API.
-    #[error(
-        "cannot write etcd keys or leases: the cluster is at feature level {level} and needs level \
-         {}; upgrade all nodes and run `tinykv level raise`",
-        FeatureLevel::SCHEDULER_METADATA
-    )]
-    LevelTooLow {
-        /// The cluster's feature level.
-        level: FeatureLevel,
-    },
 }

@@ -213,8 +213,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Returns the records that reproduce this state. There are none if the API was never used, so
-    /// that binaries below its feature level can read the snapshot.
+    /// Returns the records that reproduce this state. There are none if the API was never used.
     pub fn snapshot(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         if (self.revision, self.compacted) != (1, -1) {

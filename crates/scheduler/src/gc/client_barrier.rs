@@ -40,7 +40,7 @@ impl Gc {
             return (removal, protectable_min);
         };
 
-        // A store of release 0.1.0 rejects a transaction that starts exactly at the safe point.
+        // Stay below the transaction, because TiDB's GC also resolves the locks at the safe point.
         let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
         if self.safe_points.service(&service).is_none()
             && self.safe_points.client_barrier_count() >= OWN_BARRIERS_MAX

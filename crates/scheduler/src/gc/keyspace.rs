@@ -17,7 +17,7 @@ use types::{
 use super::{
     Blockers, Gc, GcState, SafePointAdvance, check_barrier_id, check_gc_target, check_txn_target,
 };
-use crate::{Error, Keyspace, Record, Result, cluster::Cluster};
+use crate::{Error, Keyspace, Record, Result};
 
 /// The safe points of one keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -157,11 +157,7 @@ impl Gc {
     }
 
     /// Returns the record that gives a new keyspace its own safe points, if it asks for them.
-    pub(crate) fn start_keyspace_gc(
-        &self,
-        cluster: &Cluster,
-        keyspace: &Keyspace,
-    ) -> Result<Option<Record>> {
+    pub(crate) fn start_keyspace_gc(&self, keyspace: &Keyspace) -> Result<Option<Record>> {
         let id = keyspace.id;
         let is_own = keyspace.has_own_gc();
         let keyspaces = self.safe_points.keyspaces();
@@ -176,7 +172,6 @@ impl Gc {
             )));
         }
 
-        cluster.check_metadata_level("enable keyspace-level GC")?;
         if keyspaces.len() >= KEYSPACES_MAX {
             return Err(Error::invalid(format!(
                 "cannot enable keyspace-level GC: the limit is {KEYSPACES_MAX} keyspaces"

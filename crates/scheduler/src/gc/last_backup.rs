@@ -4,9 +4,6 @@
 //! scheduler stores the time of the report as a service safe point that has already expired, and
 //! never purges this entry. The entry is therefore replicated and durable, but does not block GC.
 //!
-//! A scheduler member that runs an older version can decode the record. That member ignores the
-//! entry while it is a follower, and purges the entry after becoming the leader.
-//!
 //! A continuous backup keeps its GC barrier at its last checkpoint. When that barrier expires, it
 //! is stored in the same way until an operator removes it, so that the alert keeps firing.
 

@@ -5,7 +5,7 @@
 //! and lowers each target by those that lie after it. This needs no knowledge of the life time, so
 //! it also covers TiDB and the collectors of keyspaces.
 //!
-//! The steps are stored as a setting, which older versions replicate and ignore.
+//! The steps are stored as a setting.
 
 use std::{convert::Infallible, time::Duration};
 

@@ -13,12 +13,11 @@ fn store(id: u64) -> Store {
     Store { id: StoreId(id), address: format!("host:{id}"), ..Store::default() }
 }
 
-fn raw_cluster(level: FeatureLevel) -> Scheduler {
+fn raw_cluster() -> Scheduler {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1).unwrap();
     let _ = scheduler.put_store(store(2)).unwrap();
     let _ = scheduler.pin_key_mode(KeyMode::Raw).unwrap();
-    scheduler.advance_level(level);
     scheduler
 }
 
@@ -64,7 +63,7 @@ impl Model {
     fn new(seed: u64) -> Model {
         Model {
             rng: Rng::new(seed),
-            scheduler: raw_cluster(FeatureLevel::KEY_MODE_RELEASE),
+            scheduler: raw_cluster(),
             stores: BTreeMap::new(),
             regions: Default::default(),
             attempts: Vec::new(),
@@ -189,17 +188,11 @@ fn simulation_detects_mutants() {
 }
 
 #[test]
-fn release_needs_its_feature_level() {
-    let error = raw_cluster(FeatureLevel(5)).start_key_mode_release(NOW, 1).unwrap_err();
-    assert!(error.to_string().contains("tinykv level raise"), "{error}");
-}
-
-#[test]
 fn new_store_or_new_term_cancels_the_attempt() {
     let changes: [fn(&mut Scheduler); 2] =
         [Scheduler::become_leader, |scheduler| scheduler.commit(Record::StorePut(store(3)))];
     for change in changes {
-        let mut scheduler = raw_cluster(FeatureLevel::KEY_MODE_RELEASE);
+        let mut scheduler = raw_cluster();
         let mut release = scheduler.start_key_mode_release(NOW, 1).unwrap().value;
         while release.step().is_some() {
             release.on_completed(StoreId(1), vec![KeyRange::all()]);
@@ -215,7 +208,7 @@ fn new_store_or_new_term_cancels_the_attempt() {
 fn log_from_before_a_release_adopts_the_mode_of_the_stores() {
     let newer = TimeStamp::compose(1_000_000, 0);
     for (timestamp, expected) in [(newer, KeyMode::Txn), (TimeStamp::ZERO, KeyMode::Raw)] {
-        let mut scheduler = restart(&raw_cluster(FeatureLevel::KEY_MODE_RELEASE));
+        let mut scheduler = restart(&raw_cluster());
         scheduler.start_id_tso_recovery(NOW);
         let seen = Seen { timestamp, key_mode: Some(KeyMode::Txn), ..Seen::default() };
         let _ = scheduler.report_seen(NOW, StoreId(1), seen).unwrap();

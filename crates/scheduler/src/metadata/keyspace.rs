@@ -10,7 +10,7 @@ use std::{
 };
 
 use types::{
-    FeatureLevel, KeyspaceState,
+    KeyspaceState,
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
@@ -125,15 +125,6 @@ impl Keyspaces {
             // The error starts with the same words as PD's.
             return Err(Error::invalid(format!(
                 "illegal keyspace id {id}, it should be from 1 to {ID_MAX}"
-            )));
-        }
-
-        let level = cluster.level;
-        if level < FeatureLevel::KEYSPACES {
-            return Err(Error::invalid(format!(
-                "cannot create keyspace {name}: feature level {} is required but the cluster is \
-                 at level {level}; upgrade all nodes, then run `tinykv level raise`",
-                FeatureLevel::KEYSPACES,
             )));
         }
 
@@ -298,21 +289,8 @@ mod tests {
     }
 
     #[test]
-    fn create_requires_feature_level() {
-        let mut scheduler = cluster();
-        let position = scheduler.position();
-        let error = create(&mut scheduler, "a", None).unwrap_err();
-        assert!(error.to_string().contains("`tinykv level raise`"), "{error}");
-        assert_eq!(scheduler.position(), position);
-        assert_eq!(scheduler.keyspace("DEFAULT").unwrap().value.id, 0);
-        scheduler.advance_level(FeatureLevel::KEYSPACES);
-        assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
-    }
-
-    #[test]
     fn names_and_ids_stay_unique_across_restart() {
         let mut scheduler = cluster();
-        scheduler.advance_level(FeatureLevel::KEYSPACES);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
         assert_eq!(create(&mut scheduler, "b", Some(ID_MAX)).unwrap(), ID_MAX);
         assert_eq!(
@@ -350,7 +328,6 @@ mod tests {
     #[test]
     fn invalid_keyspace_requests_are_rejected() {
         let mut scheduler = cluster();
-        scheduler.advance_level(FeatureLevel::KEYSPACES);
 
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         for (name, id) in
@@ -360,9 +337,8 @@ mod tests {
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {id:?} {rejected:?}");
         }
 
-        // Keyspace-level GC needs a higher feature level.
         let large = "v".repeat(KEYSPACE_CONFIG_BYTES_MAX);
-        for (name, value) in [KEYSPACE_LEVEL_GC, OLD_KEYSPACE_LEVEL_GC, ("k", &large[..])] {
+        for (name, value) in [OLD_KEYSPACE_LEVEL_GC, ("k", &large[..])] {
             let config = BTreeMap::from([(name.to_owned(), value.to_owned())]);
             let rejected = scheduler.create_keyspace(NOW, "a", None, config);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {rejected:?}");

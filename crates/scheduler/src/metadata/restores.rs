@@ -4,12 +4,10 @@
 //! would find no versions, and delete every key.
 //!
 //! Each range is an item of the global configuration, outside the paths that PD's API can reach.
-//! Older versions therefore replicate and keep it, and it needs no new feature level.
 
 use types::{
-    Bytes, FeatureLevel, KeyRange, TimeStamp,
+    Bytes, KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},
-    hex,
 };
 
 use super::Metadata;
@@ -52,7 +50,7 @@ impl Extension for RestoredRange<'_> {
     }
 
     fn key(&self) -> String {
-        format!("{}{}-{}", Self::NAME, hex::lower(&self.0.start), hex::lower(&self.0.end))
+        format!("{}{}-{}", Self::NAME, hex::encode(&self.0.start), hex::encode(&self.0.end))
     }
 }
 
@@ -88,18 +86,13 @@ impl Metadata {
         Ok(highest)
     }
 
-    /// Returns the timestamp after which only the recorded deletions have erased versions in `range`,
-    /// or `None` if the feature level is too low to record them.
-    pub(crate) fn intact_since(
-        &self,
-        cluster: &Cluster,
-        range: &KeyRange,
-    ) -> Result<Option<TimeStamp>> {
+    /// Returns the timestamp after which only the recorded deletions have erased versions in `range`.
+    pub(crate) fn intact_since(&self, range: &KeyRange) -> Result<TimeStamp> {
         let mut ts = self.history(range)?.start_ts;
         if let Some(gap) = HistoryGap.try_get(&self.config).map_err(undecodable)? {
             ts = ts.max(gap);
         }
-        Ok((cluster.level >= FeatureLevel::SCHEDULER_METADATA).then_some(ts))
+        Ok(ts)
     }
 
     /// Evaluates a call of [`crate::Scheduler::record_restore`].
@@ -109,7 +102,6 @@ impl Metadata {
         range: &KeyRange,
         mut history: History,
     ) -> Result<Vec<Record>> {
-        cluster.check_metadata_level("record the restore")?;
         if range.start.len().max(range.end.len()) > BOUND_BYTES_MAX {
             return Err(Error::invalid("cannot record the restore of a part of a keyspace"));
         }

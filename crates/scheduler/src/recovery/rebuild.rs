@@ -51,7 +51,7 @@ pub struct Rebuilt {
     pub cluster_id: ClusterId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The highest feature level that a store has recorded.
+    /// The highest feature level that a store has recorded, but at least the oldest supported one.
     pub level: FeatureLevel,
     /// The queried stores, ordered by ID.
     pub stores: Vec<Store>,
@@ -74,7 +74,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
 
     let mut stores = BTreeMap::new();
     let mut seen = Seen::default();
-    let mut level = FeatureLevel::FIRST;
+    let mut level = FeatureLevel::OLDEST;
     for Survivor { store, inventory } in survivors {
         if inventory.cluster_id != first.cluster_id {
             let store_and_cluster =
@@ -133,9 +133,12 @@ impl Rebuilt {
     pub fn into_scheduler(self, now: Now, config: ClusterConfig) -> Scheduler {
         let end_ms = self.time_ms(now);
         let Rebuilt { cluster_id, api_mode, level, stores, missing, regions, seen, .. } = self;
-        let mut scheduler = Scheduler::new(cluster_id, api_mode);
+        let mut scheduler = Scheduler::empty(cluster_id, api_mode);
         scheduler.commit(Record::Bootstrapped);
-        scheduler.restore_level(now, level);
+        // The stores do not know the cluster's origin, so it gets the defaults of the oldest one.
+        scheduler.migrate();
+        scheduler.advance_level(level);
+        scheduler.skip_lost_revisions(now);
         scheduler.commit(crate::gc::keep_all_versions());
         if config != ClusterConfig::default() {
             scheduler.commit(Record::ConfigPut(config));
@@ -273,7 +276,7 @@ mod tests {
     #[test]
     fn rebuilt_scheduler_resumes_above_seen_values_after_restart() {
         let mut one = survivor(1, &[region(2, ("", ""), (3, 1), &[1, 2])]);
-        one.inventory.level = FeatureLevel::NEWEST;
+        one.inventory.level = FeatureLevel(3);
         one.inventory.seen = Seen {
             id: 900,
             timestamp: TimeStamp::compose(5_000_000, 3),
@@ -291,10 +294,11 @@ mod tests {
 
         assert_eq!(scheduler.cluster_id(), ClusterId(7));
         assert!(scheduler.is_bootstrapped().value);
-        assert_eq!(scheduler.level(), FeatureLevel::NEWEST);
+        assert_eq!(scheduler.level(), FeatureLevel::OLDEST);
+        assert!(!scheduler.keeps_locks_in_memory());
         assert!(scheduler.etcd_revision() >= 1_000_000_000, "lost revisions should be skipped");
         assert!(scheduler.alloc_id(1).unwrap().value.first > 900 + limits::IDS_SKIPPED);
-        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value.unwrap();
+        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value;
         assert!(intact_since > TimeStamp::compose(5_000_000, 3));
         assert!(scheduler.tso(NOW, 1).unwrap().value >= intact_since);
         assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp(77));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use types::{FeatureLevel, PeerRole, StoreId, limits, marks::mutant};
+use types::{PeerRole, StoreId, limits, marks::mutant};
 
 use super::{fit::Fit, view::ClusterView};
 use crate::{
@@ -118,7 +118,7 @@ impl ClusterView<'_> {
     /// A heartbeat is too old for that purpose, and our stores queue their snapshots themselves.
     pub(crate) fn foreign_stats(&self, store: StoreId) -> Option<&StoreStats> {
         let known = self.health.store(store)?;
-        known.stats.as_ref().filter(|_| known.supported_level == FeatureLevel::FIRST)
+        known.stats.as_ref().filter(|_| known.supported_level.is_none())
     }
 
     /// Returns the reason why a peer cannot be moved off `store`, if any. Repairs of peers on down

@@ -4,7 +4,7 @@
 //! durable merge state. It learns of a merge from the left region's heartbeat, which evicts the
 //! right region from the region tree.
 
-use types::{FeatureLevel, RegionId};
+use types::RegionId;
 
 use super::{
     Coordinator,
@@ -62,15 +62,6 @@ impl Coordinator<'_> {
             Err(Error::invalid(format!("cannot merge regions {source} and {target}: {reason}")))
         };
 
-        let level = self.cluster.level;
-        let needed = FeatureLevel::REGION_MERGE;
-        if level < needed {
-            return reject(format!(
-                "region merge needs feature level {needed}, but the cluster is at level {level}; \
-                 upgrade all nodes, then run `tinykv level raise`"
-            ));
-        }
-
         let Some(other) = self.cluster.regions.get(target) else {
             return Err(Error::invalid(format!("region {target} not found")));
         };
@@ -91,7 +82,6 @@ impl Coordinator<'_> {
             if health.has_corrupt_replica(info) {
                 return reject(format!("region {id} has a corrupt replica"));
             }
-            // Stores merge regions with learners only from the feature level that has learner rules.
             if info.is_joint()
                 || info.learner_stores().count() > self.policies.of(&info.region.range).learners
             {

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use types::{FeatureLevel, Peer, PeerRole, RegionId, StoreId, marks::mutant};
+use types::{Peer, PeerRole, RegionId, StoreId, marks::mutant};
 
 use super::{
     budget::Budget,
@@ -37,7 +37,6 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) regions: &'a RegionTree,
     pub(crate) config: &'a ScheduleConfig,
     pub(crate) policies: &'a Policies,
-    pub(crate) level: FeatureLevel,
     /// When this scheduler started or became the leader.
     pub(crate) started_at: Duration,
     pub(crate) meters: &'a Meters,
@@ -109,7 +108,6 @@ impl<'a> ClusterView<'a> {
             regions: &cluster.regions,
             config: health.config,
             policies,
-            level: cluster.level,
             started_at: health.started_at,
             meters: &cluster.meters,
             history: &cluster.history,

@@ -39,7 +39,8 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `AlreadyBootstrapped` on a second call, `ApiModeMismatch` if the store's `api_mode`
-    /// differs from the cluster's, and `Invalid` if the store or regions are invalid.
+    /// differs from the cluster's, `OldRelease` if its binary is too old, and `Invalid` if the store
+    /// or regions are invalid.
     pub fn bootstrap(
         &mut self,
         store: Store,
@@ -47,6 +48,7 @@ impl Scheduler {
         api_mode: ApiMode,
     ) -> Result<Response<()>> {
         self.cluster.check_bootstrap(&store, &regions)?;
+        store.check_release()?;
         if api_mode != self.api_mode() {
             return Err(Error::ApiModeMismatch { cluster: self.api_mode(), request: api_mode });
         }
@@ -133,12 +135,6 @@ impl Scheduler {
         self.cluster.level
     }
 
-    /// Returns the feature level at which the cluster was created, or `None` if that level is below
-    /// 6. Stores use it to choose defaults that an upgrade must not change.
-    pub fn initial_level(&self) -> Option<FeatureLevel> {
-        self.cluster.initial_level
-    }
-
     /// Returns the cluster's feature level and the level that each store supports.
     ///
     /// # Errors
@@ -161,23 +157,10 @@ impl Scheduler {
 
     /// Raises the cluster's feature level without checking that the stores support it. The level is
     /// capped at the highest one that this scheduler supports, and is never lowered.
-    pub fn advance_level(&mut self, level: FeatureLevel) {
+    pub(crate) fn advance_level(&mut self, level: FeatureLevel) {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {
             self.commit(Record::LevelRaised(level));
-        }
-    }
-
-    /// Raises a rebuilt scheduler to a level that the lost scheduler is known to have reached.
-    pub fn restore_level(&mut self, now: Now, level: FeatureLevel) {
-        let had_etcd = self.level() >= FeatureLevel::SCHEDULER_METADATA;
-        self.advance_level(level);
-
-        // Clients may still hold etcd revisions of the lost scheduler, which must not be reused.
-        if !had_etcd && self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.etcd.mark_stale();
-            let skip = self.etcd.take_skip(now.wall_ms).expect("the state was just marked stale");
-            self.commit(Record::Etcd(skip));
         }
     }
 
@@ -194,8 +177,8 @@ impl Scheduler {
     /// Returns whether the next write may choose either key mode.
     ///
     /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode or the feature
-    /// level rules out a release.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode or a placement
+    /// rule prevents a release.
     pub fn is_key_mode_released(&self) -> Result<Response<bool>> {
         Ok(self.cluster_response(self.cluster.is_key_mode_released(&self.rules)?))
     }
@@ -309,13 +292,5 @@ impl Scheduler {
     /// Returns a response that depends on the last change to the stores, settings or members.
     pub fn cluster_response<T>(&self, value: T) -> Response<T> {
         Response { value, after: self.depends_on.cluster }
-    }
-
-    /// Sets the feature level of a new cluster.
-    pub(super) fn set_initial_level(&mut self, level: FeatureLevel) {
-        self.advance_level(level);
-        if self.level() >= FeatureLevel::INITIAL_LEVEL {
-            self.commit(Record::InitialLevel(self.level()));
-        }
     }
 }

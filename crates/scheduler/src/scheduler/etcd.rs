@@ -10,10 +10,7 @@ use crate::etcd::{
     Change, Changes, KeyValue, LeaseId, LeaseStatus, Outcome, Rejection, Reply, Revision, Tenant,
     Txn,
 };
-use types::{
-    FeatureLevel,
-    marks::{mutant, sometimes},
-};
+use types::marks::{mutant, sometimes};
 
 use crate::{LogPosition, Now, Record, Response, Result, Scheduler};
 
@@ -203,12 +200,17 @@ impl Scheduler {
         Response { value, after: self.depends_on.etcd }
     }
 
+    /// Skips the revisions that clients may still hold from a lost scheduler.
+    pub(crate) fn skip_lost_revisions(&mut self, now: Now) {
+        self.etcd.mark_stale();
+        let skip = self.etcd.take_skip(now.wall_ms).expect("the state was just marked stale");
+        self.commit(Record::Etcd(skip));
+    }
+
     /// Does the work that a new leader must finish before its first etcd request.
     fn prepare_etcd(&mut self, now: Now) -> Result<()> {
         self.check_recovered()?;
-        if self.level() >= FeatureLevel::SCHEDULER_METADATA
-            && let Some(change) = self.etcd.take_skip(now.wall_ms)
-        {
+        if let Some(change) = self.etcd.take_skip(now.wall_ms) {
             self.commit(Record::Etcd(change));
         }
 
@@ -221,9 +223,6 @@ impl Scheduler {
     fn commit_etcd(&mut self, change: Change) -> Result<(), Rejection> {
         if !self.cluster.bootstrapped {
             return Err(Rejection::NotBootstrapped);
-        }
-        if self.level() < FeatureLevel::SCHEDULER_METADATA {
-            return Err(Rejection::LevelTooLow { level: self.level() });
         }
 
         self.commit(Record::Etcd(change));

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use types::{
-    Bytes, FeatureLevel, TimeStamp,
+    Bytes, TimeStamp,
     barrier::BarrierName,
     safe_points::{KeyspaceSafePoints, SafePoints},
 };
@@ -298,10 +298,7 @@ impl Scheduler {
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn sync_safe_points(&mut self, known: &KeyspaceSafePoints) -> Result<Response<SafePoints>> {
         self.cluster.check_bootstrapped()?;
-        // A restored scheduler may still be at a lower level. The store reports again later.
-        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.commit_all(self.gc.recover_keyspaces(known));
-        }
+        self.commit_all(self.gc.recover_keyspaces(known));
         Ok(self.gc_response(self.gc.applied_safe_points()))
     }
 

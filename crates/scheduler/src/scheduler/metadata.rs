@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use types::{Bytes, FeatureLevel, KeyRange, TimeStamp, standby::Standby};
+use types::{Bytes, KeyRange, TimeStamp, standby::Standby};
 
 use crate::{
     History, Keyspace, KeyspaceGc, KeyspaceState, Now, Record, Response, Result, Scheduler,
@@ -24,10 +24,9 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns the errors of [`tso`](Scheduler::tso), and `NotBootstrapped` before bootstrap.
-    /// Returns `Invalid` if `ts` is in the future or not above the stored value, or if the feature
-    /// level is too low.
+    /// Returns `Invalid` if `ts` is in the future or not above the stored value.
     pub fn set_external_ts(&mut self, now: Now, ts: TimeStamp) -> Result<Response<()>> {
-        self.cluster.check_metadata_level("set the external timestamp")?;
+        self.cluster.check_bootstrapped()?;
         let current = self.tso(now, 1)?.value;
         self.commit(self.metadata.set_external_ts(current, ts)?);
         Ok(self.metadata_response(()))
@@ -42,7 +41,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the configuration would become
-    /// too large or the feature level is too low.
+    /// too large.
     pub fn change_global_config(
         &mut self,
         changes: BTreeMap<String, Option<Bytes>>,
@@ -59,7 +58,7 @@ impl Scheduler {
     /// Replaces the standby state if `state` has the next revision. Returns the resulting state.
     ///
     /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the feature level is too low.
+    /// Returns `NotBootstrapped` before bootstrap.
     pub fn update_standby(&mut self, state: Standby) -> Result<Response<Standby>> {
         self.commit_all(self.metadata.update_standby(&self.cluster, state)?);
         Ok(self.standby())
@@ -73,13 +72,12 @@ impl Scheduler {
         Ok(self.metadata_response(self.metadata.history(range)?))
     }
 
-    /// Returns the timestamp after which only the recorded deletions have erased versions in `range`,
-    /// or `None` if the feature level is too low to record them.
+    /// Returns the timestamp after which only the recorded deletions have erased versions in `range`.
     ///
     /// # Errors
     /// Returns `Invalid` if a record cannot be decoded.
-    pub fn intact_since(&self, range: &KeyRange) -> Result<Response<Option<TimeStamp>>> {
-        Ok(self.metadata_response(self.metadata.intact_since(&self.cluster, range)?))
+    pub fn intact_since(&self, range: &KeyRange) -> Result<Response<TimeStamp>> {
+        Ok(self.metadata_response(self.metadata.intact_since(range)?))
     }
 
     /// Records that versions or the records of deletions may have been lost, so that resumed watches
@@ -94,7 +92,7 @@ impl Scheduler {
     /// Records a restore of `range`. The start of its history never moves back.
     ///
     /// # Errors
-    /// Returns `Invalid` if the feature level is too low, or a limit is exceeded.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if a limit is exceeded.
     pub fn record_restore(&mut self, range: &KeyRange, history: History) -> Result<Response<()>> {
         self.commit_all(self.metadata.record_restore(&self.cluster, range, history)?);
         Ok(self.metadata_response(()))
@@ -117,7 +115,7 @@ impl Scheduler {
         start_ts: TimeStamp,
         deletion: &Deletion,
     ) -> Result<Response<()>> {
-        if self.level() < FeatureLevel::SCHEDULER_METADATA || deletion.0.is_empty() {
+        if deletion.0.is_empty() {
             return Ok(self.metadata_response(()));
         }
         self.commit(DeletedRange::StartedAt(start_ts).put(deletion));
@@ -131,7 +129,7 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or ID is taken, and
     /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, ID or config is
-    /// invalid, or the cluster's feature level is too low.
+    /// invalid.
     pub fn create_keyspace(
         &mut self,
         now: Now,
@@ -141,7 +139,7 @@ impl Scheduler {
     ) -> Result<Response<Arc<Keyspace>>> {
         let keyspace = self.keyspaces.prepare(&self.cluster, &self.gc, now, name, id, config)?;
         let id = keyspace.id;
-        self.commit_all(self.gc.start_keyspace_gc(&self.cluster, &keyspace)?);
+        self.commit_all(self.gc.start_keyspace_gc(&keyspace)?);
         self.commit(Record::KeyspacePut(keyspace));
         self.keyspace_by_id(id)
     }
@@ -154,11 +152,9 @@ impl Scheduler {
     pub fn restore_keyspace(&mut self, now: Now, keyspace: Keyspace) -> Result<()> {
         let has_own_gc = keyspace.has_own_gc();
         let Keyspace { id, name, state, config, .. } = keyspace;
-        self.restore_level(now, FeatureLevel::KEYSPACES);
         if has_own_gc {
             // A new keyspace would inherit the cluster's safe point, and GC would remove versions
             // that this keyspace still needs. The stores report its real safe point.
-            self.restore_level(now, FeatureLevel::SCHEDULER_METADATA);
             self.commit(Record::KeyspaceGc { id, state: KeyspaceGc::default() });
         }
 
@@ -219,9 +215,7 @@ impl Scheduler {
     }
 
     pub(crate) fn record_history_gap_at(&mut self, ts: TimeStamp) {
-        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.commit(HistoryGap.put(&ts));
-        }
+        self.commit(HistoryGap.put(&ts));
     }
 
     pub(super) fn metadata_response<T>(&self, value: T) -> Response<T> {

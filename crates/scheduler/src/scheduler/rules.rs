@@ -29,13 +29,11 @@ impl Scheduler {
         self.rule_view().rules_at(key)
     }
 
-    /// Atomically replaces bundles. A default bundle deletes its group. A request that changes
-    /// nothing succeeds at every feature level.
+    /// Atomically replaces bundles. A default bundle deletes its group.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a bundle is invalid, the
-    /// rules conflict or exceed their limits, no store matches a rule, or the feature level is too
-    /// low.
+    /// rules conflict or exceed their limits, or no store matches a rule.
     pub fn put_rule_bundles(&mut self, bundles: Bundles) -> Result<Response<()>> {
         self.put_checked_rule_bundles(bundles, StoreCheck::AnyMatch)
     }
@@ -125,11 +123,11 @@ impl Scheduler {
     }
 
     /// Atomically deletes the rules `deletes` and then stores the rules `sets`. A TTL without a
-    /// start time starts now. Deleting an unknown rule succeeds at every feature level.
+    /// start time starts now. Deleting an unknown rule succeeds.
     ///
     /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a rule is invalid, the
-    /// rules would exceed their limits, or the feature level is too low.
+    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a rule is invalid, or the
+    /// rules would exceed their limits.
     pub fn patch_label_rules(
         &mut self,
         now: Now,
@@ -141,7 +139,6 @@ impl Scheduler {
         // Validate the whole patch before committing any of it.
         let mut added = BTreeMap::new();
         for mut rule in sets {
-            self.cluster.check_metadata_level("set a region label rule")?;
             rule.prepare(self.ttl_clock_seconds(now))?;
             added.insert(rule.id.clone(), rule);
         }

@@ -17,11 +17,11 @@ impl Scheduler {
     /// `config` and the highest feature level that the store supports.
     ///
     /// # Errors
-    /// Returns `StoreTombstone` if the store was removed, and `StoreTooOld` or `SchedulerTooOld` on
-    /// a feature level mismatch. Returns `DuplicateStore` if the store is already running,
-    /// `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe failed, and
-    /// `Invalid` if the request is malformed. Returns `LastReplica` if the store is empty and would
-    /// replace the only copy of a region.
+    /// Returns `StoreTombstone` if the store was removed, and `OldRelease`, `StoreTooOld` or
+    /// `SchedulerTooOld` on a version mismatch. Returns `DuplicateStore` if the store is already
+    /// running, `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe
+    /// failed, and `Invalid` if the request is malformed. Returns `LastReplica` if the store is
+    /// empty and would replace the only copy of a region.
     pub fn join(
         &mut self,
         request: JoinRequest,
@@ -44,7 +44,7 @@ impl Scheduler {
             // The response below waits for the records of both calls.
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
             let _ = self.put_cluster_config(config)?;
-            self.set_initial_level(supported_level);
+            self.advance_level(supported_level);
         }
 
         self.update_registration(id, supported_level, registration);
@@ -55,7 +55,8 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `StoreNotFound` or `StoreTombstone` if the store is unknown or removed, and
-    /// `OutdatedData` if another process has since registered as this store.
+    /// `OutdatedData` if another process has since registered as this store. Returns `StoreTooOld`
+    /// for a store that kept running, unnoticed, while the cluster was migrated.
     pub fn renew_registration(
         &mut self,
         id: StoreId,
@@ -63,6 +64,7 @@ impl Scheduler {
         registration: Option<RegistrationState>,
     ) -> Result<Response<()>> {
         self.stores.check_reporting(&self.cluster, id)?;
+        self.cluster.check_supported_level(id, supported_level)?;
         self.stores.check_registration(id, registration.as_ref())?;
         self.update_registration(id, supported_level, registration);
         Ok(self.cluster_response(()))
@@ -75,16 +77,15 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `StoreTombstone` if the store was removed, and
-    /// `StoreTooOld` if the cluster is above the first feature level. Returns `AddressTaken` if
-    /// another store uses the address, and `Invalid` if the metadata is invalid.
+    /// `OldRelease` if its binary is too old. Returns `AddressTaken` if another store uses the
+    /// address, and `Invalid` if the metadata is invalid or the cluster has tinykv's stores.
     pub fn put_store(&mut self, store: Store) -> Result<Response<()>> {
-        let id = store.id;
+        store.check_release()?;
+        self.stores.check_same_program(&store)?;
+
         let context = self.schedule.store_context(&self.cluster);
         let changed = self.stores.check_put_store(context, store, AddressClaim::Unverified)?;
-        self.cluster.check_supported_level(id, FeatureLevel::FIRST)?;
-
         self.commit_all(changed.into_iter().map(Record::StorePut));
-        self.update_registration(id, FeatureLevel::FIRST, None);
         Ok(self.cluster_response(()))
     }
 

@@ -52,9 +52,9 @@ impl Scheduler {
         self.time.report_durable(position);
     }
 
-    /// Records a node's wall clock in Unix milliseconds. A node of an older version reports `None`,
-    /// and has no vote. Followers may call this too. Ignores unknown nodes.
-    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: Option<u64>) {
+    /// Records a node's wall clock in Unix milliseconds. Ignores unknown nodes. Followers may call
+    /// this too.
+    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: u64) {
         self.time.report_clock(Nodes::new(&self.members, &self.stores), now, source, clock_ms);
     }
 
@@ -151,7 +151,7 @@ impl Scheduler {
 
         let window = self.time.next_window(now);
         self.commit_all(window);
-        self.commit_all(self.time.next_correction(now, self.level()));
+        self.commit_all(self.time.next_correction(now));
     }
 
     pub(super) fn commit_ids(&mut self, mut draft: IdDraft) {

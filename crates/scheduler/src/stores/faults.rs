@@ -182,8 +182,8 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Returns the fsync latency from which a disk is slow. Stores that report no latency, such as
-    /// those of older versions, are no basis for a comparison.
+    /// Returns the fsync latency from which a disk is slow. Stores that report no latency are no
+    /// basis for a comparison.
     pub(crate) fn slow_latency(&self) -> Duration {
         self.slow_latency_among(self.serving_stores())
     }

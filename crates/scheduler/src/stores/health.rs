@@ -103,8 +103,8 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Returns whether the store's disk is so full that its leaders reject writes. Older stores
-    /// report only their free space. A capacity below `DISK_RESERVE_BYTES` counts as unknown.
+    /// Returns whether the store's disk is so full that its leaders reject writes. Other programs'
+    /// stores report only their free space. A capacity below `DISK_RESERVE_BYTES` counts as unknown.
     pub(crate) fn is_full(&self, id: StoreId) -> bool {
         let reserve = limits::DISK_RESERVE_BYTES;
         let stats = self.store(id).and_then(|known| known.stats.as_ref());

@@ -40,7 +40,7 @@ pub struct JoinRequest {
     /// The highest feature level that the store supports.
     pub supported_level: FeatureLevel,
     /// The registration state persisted in the store's data directory. `None` if the directory has
-    /// no such state yet, or if the cluster's feature level is too low to persist it.
+    /// no such state yet.
     pub registration: Option<RegistrationState>,
     /// The result of probing the store's address.
     pub probe: ProbeResult,
@@ -99,11 +99,12 @@ impl Stores {
         let id = store.id;
         let registered_address = self.known.get(&id).map(|known| known.store.address.clone());
 
+        store.check_release()?;
+        cluster.check_supported_level(id, *supported_level)?;
         if cluster.bootstrapped {
             if self.is_removed(id) {
                 return Err(Error::StoreTombstone { id });
             }
-            cluster.check_supported_level(id, *supported_level)?;
             if registered_address.is_none() && !first_regions.is_empty() {
                 return Ok(None);
             }
@@ -236,6 +237,21 @@ impl Stores {
         Ok(changed)
     }
 
+    /// Rejects a store of another program if the cluster has tinykv's stores. The two would share
+    /// regions, but no Raft protocol.
+    pub(crate) fn check_same_program(&self, store: &Store) -> Result<()> {
+        let mut others = self.known.values().map(|known| &known.store);
+        let is_tinykv =
+            |other: &Store| other.state != StoreState::Tombstone && other.binary().is_some();
+        if store.binary().is_none() && others.any(is_tinykv) {
+            return Err(Error::invalid(format!(
+                "cannot register store {}: it does not run tinykv, but this cluster's stores do",
+                store.id
+            )));
+        }
+        Ok(())
+    }
+
     /// Rejects a data directory that predates the store's latest incarnation. Also rejects a
     /// directory that has recorded a feature level that this scheduler does not support.
     pub(crate) fn check_registration(
@@ -270,7 +286,7 @@ impl Stores {
         registration: Option<&RegistrationState>,
     ) -> Option<Record> {
         let known = self.registered(id);
-        known.supported_level = supported_level;
+        known.supported_level = Some(supported_level);
 
         let newest = registration?.newest().filter(|newest| known.incarnation != Some(*newest))?;
         Some(Record::StoreIncarnation { store: id, counter: newest.counter, number: newest.number })

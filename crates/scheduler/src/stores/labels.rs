@@ -1,7 +1,7 @@
 //! Store labels that an administrator assigns at run time, and exclusive labels.
 //!
 //! A store reports its configured labels whenever it registers. Assigned labels are therefore also
-//! persisted as a setting, and override the reported ones. Older versions ignore that setting.
+//! persisted as a setting, and override the reported ones.
 //!
 //! A store with an *exclusive* label holds only the replicas of rules that name that label. Earlier
 //! releases ignored these labels, and an upgrade must not drain a store. A setting therefore lists

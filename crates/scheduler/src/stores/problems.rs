@@ -45,7 +45,7 @@ impl Health<'_> {
                 Some(reported) => {
                     reported.iter().filter_map(|it| of_voters(regions, id, it)).collect()
                 }
-                None => vec![Problem::new(ProblemKind::NoProber)],
+                None => vec![Problem::new(ProblemKind::NoReport)],
             };
 
             // A disk that is also slow relative to the others has a fault instead.

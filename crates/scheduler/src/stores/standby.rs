@@ -65,18 +65,17 @@ impl Stores {
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, FeatureLevel};
+    use types::{ApiMode, ClusterId};
 
     use super::*;
     use crate::{Scheduler, Store};
 
     const STORE: StoreId = StoreId(1);
 
-    fn cluster(level: FeatureLevel) -> Scheduler {
+    fn cluster() -> Scheduler {
         let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
         let store = Store { id: STORE, address: "host:1".to_owned(), ..Store::default() };
         let _ = scheduler.bootstrap(store, Vec::new(), ApiMode::V1).unwrap();
-        scheduler.advance_level(level);
         scheduler
     }
 
@@ -93,14 +92,8 @@ mod tests {
     }
 
     #[test]
-    fn standby_needs_its_feature_level() {
-        let error = cluster(FeatureLevel(5)).update_standby(state(1, Phase::Preparing, 10));
-        assert!(error.unwrap_err().to_string().contains("tinykv level raise"));
-    }
-
-    #[test]
     fn first_update_of_a_revision_wins_and_survives_a_restart() {
-        let mut scheduler = cluster(FeatureLevel::STANDBY);
+        let mut scheduler = cluster();
         let winner = state(1, Phase::Promoting, 20);
         for update in [winner, state(1, Phase::Following, 10), winner] {
             assert_eq!(scheduler.update_standby(update).unwrap().value, winner);
@@ -111,7 +104,7 @@ mod tests {
 
     #[test]
     fn every_store_must_confirm_the_first_token() {
-        let mut scheduler = cluster(FeatureLevel::STANDBY);
+        let mut scheduler = cluster();
         let _ = scheduler.update_standby(state(1, Phase::Preparing, 10)).unwrap();
         assert_eq!(scheduler.poll_standby_token(at(0), STORE, 0).value, 10);
         assert_eq!(scheduler.stores_with_old_token(at(3600)), [STORE]);
@@ -122,7 +115,7 @@ mod tests {
 
     #[test]
     fn disconnected_store_delays_a_promotion_by_one_lease_per_leader() {
-        let mut scheduler = cluster(FeatureLevel::STANDBY);
+        let mut scheduler = cluster();
         let _ = scheduler.poll_standby_token(at(0), STORE, 10);
         let _ = scheduler.update_standby(state(1, Phase::Promoting, 20)).unwrap();
         assert_eq!(scheduler.stores_with_old_token(at(14)), [STORE]);

@@ -53,8 +53,8 @@ pub enum ClockSource {
 pub(crate) struct Clocks {
     /// This member's address. A standalone scheduler has no member record.
     local_address: String,
-    /// The last two readings of each node, oldest first. `None` if its version reports no clock.
-    readings: BTreeMap<ClockSource, Option<[TimeSample; 2]>>,
+    /// The last two readings of each node, oldest first.
+    readings: BTreeMap<ClockSource, [TimeSample; 2]>,
     /// Whether a majority has agreed with the local clock. Until then, TSO time may have started
     /// too low, and catches up without waiting for [`STEP_DELAY`].
     is_confirmed: bool,
@@ -117,7 +117,7 @@ impl Time {
         nodes: Nodes<'_>,
         now: Now,
         source: ClockSource,
-        clock_ms: Option<u64>,
+        clock_ms: u64,
     ) {
         let is_known = match source {
             ClockSource::Member(id) => nodes.members.contains_key(&id),
@@ -127,11 +127,9 @@ impl Time {
             return;
         }
 
-        let readings = self.clocks.readings.entry(source).or_default();
-        *readings = clock_ms.map(|ms| {
-            let new = TimeSample { monotonic: now.monotonic, time: Duration::from_millis(ms) };
-            [readings.map_or(new, |[_, last]| last), new]
-        });
+        let new = TimeSample { monotonic: now.monotonic, time: Duration::from_millis(clock_ms) };
+        let readings = self.clocks.readings.entry(source).or_insert([new; 2]);
+        *readings = [readings[1], new];
     }
 
     /// Returns how many milliseconds new timestamps are ahead of the machines' clocks, or `None` if
@@ -265,7 +263,7 @@ impl Time {
         Survey { clocks, quorum: majority(machines.len()) }
     }
 
-    /// Returns the address of each node that has a vote, with its clock if that is known.
+    /// Returns the address of each node, with its clock if that is known.
     fn node_clocks<'a>(&'a self, nodes: Nodes<'a>, now: Now) -> Vec<(&'a str, Option<Duration>)> {
         let members = nodes.members.values();
         let members = members.map(|member| (ClockSource::Member(member.id), &member.address));
@@ -275,13 +273,9 @@ impl Time {
 
         let mut nodes = vec![(self.clocks.local_address.as_str(), Some(wall(now)))];
         for (source, address) in members.chain(stores) {
-            let readings: &[TimeSample] = match self.clocks.readings.get(&source) {
-                Some(None) => continue,
-                Some(Some(readings)) => readings,
-                None => &[],
-            };
+            let readings = self.clocks.readings.get(&source).into_iter().flatten();
             // The higher reading is the one that was delayed less.
-            let valid = readings.iter().filter(|read| now.monotonic < read.monotonic + READING_TTL);
+            let valid = readings.filter(|read| now.monotonic < read.monotonic + READING_TTL);
             nodes.push((address.as_str(), valid.map(|read| read.at(now)).max()));
         }
         nodes

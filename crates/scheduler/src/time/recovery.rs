@@ -27,9 +27,8 @@
 //! a store has persisted a higher timestamp since the backup was taken. If no store has done so,
 //! the backup cannot be distinguished from a current log.
 //!
-//! Stores that run the first release of tinykv cannot report high-water marks. The IDs in their
-//! region heartbeats are used instead, even after recovery has finished. A late report from a store
-//! that was unreachable is also applied after recovery has finished.
+//! The IDs in region heartbeats count as well, because PD's API has no report of high-water marks.
+//! They, and a late report from a store that was unreachable, also apply after recovery has finished.
 //!
 //! The GC safe point and the key mode are also recovered from the stores, because the stores' data
 //! depends on them. The safe points of keyspaces are recovered
@@ -38,7 +37,7 @@
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use types::{
-    ApiMode, FeatureLevel, Region, Seen, StoreId, TimeStamp,
+    ApiMode, Region, Seen, StoreId, TimeStamp,
     limits::{ID_RECOVERY_TIMEOUT, IDS_SKIPPED, TS_AHEAD_MAX, TSO_WINDOW},
     marks::mutant,
     timestamp::LOGICAL_BITS,
@@ -253,7 +252,6 @@ impl Time {
         let is_log_stale = self.is_recovering() && seen.timestamp > self.oracle.last_timestamp();
         if is_log_stale
             && cluster.key_mode.is_some_and(|pinned| pinned != mode)
-            && cluster.level >= FeatureLevel::KEY_MODE_RELEASE
             && !self.recovery.is_key_mode_replaced
         {
             self.recovery.is_key_mode_replaced = true;

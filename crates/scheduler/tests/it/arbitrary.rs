@@ -221,7 +221,6 @@ impl World {
         // Ignore the result, because a replica count of 0 is rejected.
         let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count });
         self.scheduler.set_schedule_config(config);
-        scheduler::testing::set_level(&mut self.scheduler, types::FeatureLevel::REGION_MERGE);
     }
 
     /// Checks that a step matches the region's last reported epoch and leader, and does not remove

@@ -58,7 +58,7 @@ impl Cluster {
     fn report_clocks(&mut self) {
         for id in [1, 2] {
             let source = ClockSource::Store(StoreId(id as u64));
-            self.core.report_clock(self.now(), source, Some(self.clock_ms(id)));
+            self.core.report_clock(self.now(), source, self.clock_ms(id));
         }
     }
 
@@ -192,18 +192,12 @@ fn wrong_clocks_that_report_first_move_nothing() {
 }
 
 #[test]
-fn long_outage_needs_a_majority_of_the_nodes_that_can_report() {
+fn long_outage_needs_a_majority_of_the_clocks() {
     let mut cluster = Cluster::new();
     cluster.errors_ms[0] = HOUR_MS;
     cluster.reopen();
     assert!(cluster.error_ms().abs() <= 3_000);
     assert_eq!(cluster.core.timestamp_offset_ms(cluster.now()), None);
-
-    cluster.reopen();
-    for id in [1, 2] {
-        cluster.core.report_clock(cluster.now(), ClockSource::Store(StoreId(id)), None);
-    }
-    assert_eq!(cluster.error_ms(), HOUR_MS, "older stores should have no vote");
 }
 
 #[test]

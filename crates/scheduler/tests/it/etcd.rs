@@ -18,18 +18,14 @@ use types::{ApiMode, Bytes, ClusterId, FeatureLevel};
 
 const START: Now = Now { monotonic: Duration::from_secs(1), wall_ms: 1_000_000 };
 
-/// Returns a bootstrapped scheduler at feature level `level`.
-fn scheduler_at(level: FeatureLevel) -> Scheduler {
+/// Returns a bootstrapped scheduler.
+fn scheduler() -> Scheduler {
     let records = [
         Record::Created { cluster_id: ClusterId(1), api_mode: ApiMode::V1 },
         Record::Bootstrapped,
-        Record::LevelRaised(level),
+        Record::LevelRaised(FeatureLevel::NEWEST),
     ];
     Scheduler::recover(records, LogPosition(3)).unwrap()
-}
-
-fn scheduler() -> Scheduler {
-    scheduler_at(FeatureLevel::SCHEDULER_METADATA)
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {

@@ -146,8 +146,6 @@ enum Command {
         #[arg(key)]
         keyspace: Option<u32>,
     },
-    /// Raises the feature level. Example: level 5
-    Level(u32),
     /// Creates a keyspace with its own safe points. Example: keyspace_gc 1
     KeyspaceGc(u32),
     /// Prints the GC safe points for a store, which may report one. Example: sync_store keyspace=1
@@ -275,7 +273,7 @@ impl World {
             Region { .. } | Find(_) | Prev(_) | GetRegion(_) | Regions { .. } | Operator(_) => {
                 self.execute_region(command)
             }
-            Config { .. } | Setting { .. } | Settings | KeyMode(_) | Level(_) | EtcdPut { .. } => {
+            Config { .. } | Setting { .. } | Settings | KeyMode(_) | EtcdPut { .. } => {
                 self.execute_metadata(command)
             }
             SafePoint(_)
@@ -526,10 +524,6 @@ impl World {
                 self.format_response(response, |mode| {
                     mode.map_or("not pinned".into(), |mode| format!("{mode}"))
                 })
-            }
-            Command::Level(level) => {
-                scheduler::testing::set_level(s, types::FeatureLevel(*level));
-                String::new()
             }
             Command::EtcdPut { key, value } => {
                 let key = key.clone().into();

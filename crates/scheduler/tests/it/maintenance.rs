@@ -12,8 +12,7 @@ use scheduler::{
     testing,
 };
 use types::{
-    ApiMode, ClusterId, FeatureLevel, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch,
-    RegionId, StoreId,
+    ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
 };
 
 const STORES: u64 = 5;
@@ -74,7 +73,6 @@ impl Cluster {
         }
         let _ = scheduler.alloc_id(100_000).unwrap();
 
-        testing::set_level(&mut scheduler, FeatureLevel::REGION_MERGE);
         let split_merge_interval = Duration::from_secs(1);
         scheduler
             .set_schedule_config(ScheduleConfig { split_merge_interval, ..Default::default() });

@@ -26,10 +26,9 @@ use goldenscript::{Context, Runner};
 use scheduler::{
     Change, ChangeStyle, ClusterConfig, Direction, Instruction, Label, LabelRule, LabelTtl,
     PlacementRule, RegionInfo, RuleBundle, RuleGroup, SplitThresholds, Store, StoreCheck,
-    StoreFilter, StoreRegions,
-    testing::{self, Decision},
+    StoreFilter, StoreRegions, testing::Decision,
 };
-use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
+use types::{KeyRange, Region, RegionEpoch, RegionId, StoreId};
 
 use harness::Harness;
 use notation::{
@@ -106,8 +105,6 @@ enum Command {
     },
     /// Prints the hot regions with their requests per second.
     Hot,
-    /// Raises the feature level. Example: level 5
-    Level(u32),
     /// Sets a region label rule. Example: label pause schedule deny keys=a-b index=1 ttl=10
     Label {
         id: String,
@@ -291,7 +288,7 @@ impl Harness {
             Settle => Ok(self.settle()),
             Explain => Ok(self.explain()),
             Set { .. } => self.change_settings(command),
-            Level(_) | Label { .. } | Rule { .. } | SetMerge { .. } => self.execute_policy(command),
+            Label { .. } | Rule { .. } | SetMerge { .. } => self.execute_policy(command),
             Stores(_) | CloseStream(_) | RemoveStore(_) | RestoreStore(_) | Purge => {
                 self.execute_store(command)
             }
@@ -448,11 +445,10 @@ impl Harness {
         Ok(String::new())
     }
 
-    /// Runs a command that changes the feature level, a rule or the merge settings.
+    /// Runs a command that changes a rule or the merge settings.
     fn execute_policy(&mut self, command: &Command) -> Fallible<String> {
         let mut out = String::new();
         match command {
-            Command::Level(level) => testing::set_level(&mut self.scheduler, FeatureLevel(*level)),
             Command::Label { id, key, value, keys, index, ttl } => {
                 let (start, end) =
                     keys.as_deref().and_then(|keys| keys.split_once('-')).unwrap_or_default();

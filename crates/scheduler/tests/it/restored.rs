@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use scheduler::{Error, Now, Record, RegionInfo, Response, Result, Scheduler, Store, StoreState};
+use scheduler::{Error, Now, RegionInfo, Response, Result, Scheduler, Store, StoreState};
 use types::{
-    ApiMode, ClusterId, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region,
-    RegionEpoch, RegionId, Seen, StoreId, TimeStamp, limits,
+    ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
+    Seen, StoreId, TimeStamp, limits,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -105,11 +105,7 @@ fn recovery_times_out_on_unreachable_stores() {
 #[test]
 fn only_a_stale_log_leaves_a_gap_in_the_history() {
     for timestamp in [TimeStamp::ZERO, TimeStamp::compose(99 * HOUR_MS, 0)] {
-        let (old, now) = restarted(1);
-        let mut records = old.snapshot();
-        records.push(Record::LevelRaised(FeatureLevel::NEWEST));
-        let mut scheduler = Scheduler::recover(records, old.position()).unwrap();
-        scheduler.start_id_tso_recovery(now);
+        let (mut scheduler, now) = restarted(1);
         send_seen(
             &mut scheduler,
             now,
@@ -117,7 +113,7 @@ fn only_a_stale_log_leaves_a_gap_in_the_history() {
             Seen { timestamp, timestamp_bound: timestamp, ..Seen::default() },
         );
 
-        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value.unwrap();
+        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value;
         assert_eq!(intact_since > timestamp, timestamp > TimeStamp::ZERO);
         assert!(scheduler.tso(now, 1).unwrap().value >= intact_since);
     }
@@ -130,8 +126,7 @@ fn new_cluster_skips_recovery() {
     assert_eq!(next_id(&mut scheduler), Some(1));
 }
 
-/// Stores that run the first release of tinykv do not report high-water marks, so the scheduler
-/// must recover IDs from their region heartbeats.
+/// PD's API has no report of high-water marks.
 #[test]
 fn ids_are_recovered_from_region_heartbeats() {
     let (mut scheduler, now) = restarted(1);

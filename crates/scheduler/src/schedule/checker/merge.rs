@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use types::{ApiMode, FeatureLevel, StoreId, key, marks::mutant};
+use types::{ApiMode, StoreId, key, marks::mutant};
 
 use crate::{
     Direction, RegionInfo, SplitThresholds,
@@ -38,8 +38,7 @@ pub fn is_merge_barrier(api_mode: ApiMode, boundary: &[u8]) -> bool {
 pub(crate) fn is_enabled(view: &ClusterView<'_>) -> bool {
     // The history of splits is lost when the scheduler restarts or the leader changes.
     let since_start = view.health.now.saturating_sub(view.started_at);
-    view.level >= FeatureLevel::REGION_MERGE
-        && view.config.max_merge_region_size > 0
+    view.config.max_merge_region_size > 0
         && view.config.merge_schedule_limit > 0
         && since_start >= view.config.split_merge_interval
 }

@@ -8,6 +8,8 @@ use types::{ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, RegionEpoch, R
 use super::*;
 use crate::{ClusterConfig, LogPosition, Now, RegionInfo, Scheduler, StoreStats};
 
+const PREVIOUS: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 - 1);
+
 fn store(id: u64, address: &str) -> Store {
     Store { id: StoreId(id), address: address.to_owned(), ..Store::default() }
 }
@@ -73,21 +75,19 @@ fn restarted(scheduler: &Scheduler) -> Scheduler {
     Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap()
 }
 
-fn state(scheduler: &Scheduler, id: u64) -> StoreState {
-    scheduler.get_store(StoreId(id)).unwrap().value.store.state
+/// Returns a cluster whose level is one below the newest, as after a rolling upgrade.
+fn unfinalized() -> Scheduler {
+    let records = [
+        Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V1 },
+        Record::Bootstrapped,
+        Record::LevelRaised(PREVIOUS),
+        Record::StorePut(store(1, "a")),
+    ];
+    Scheduler::recover(records, LogPosition(4)).unwrap()
 }
 
-#[test]
-fn only_a_new_cluster_has_an_initial_level() {
-    assert_eq!(restarted(&cluster()).initial_level(), Some(FeatureLevel::NEWEST));
-
-    let mut upgraded = Scheduler::new(ClusterId(7), ApiMode::V1);
-    let old_store = JoinRequest { supported_level: FeatureLevel(5), ..join_request(1, "a", None) };
-    join(&mut upgraded, old_store).unwrap();
-    join(&mut upgraded, join_request(1, "a", None)).unwrap();
-    let _ = upgraded.raise_level(FeatureLevel::NEWEST).unwrap();
-    join(&mut upgraded, join_request(2, "b", None)).unwrap();
-    assert_eq!(restarted(&upgraded).initial_level(), None);
+fn state(scheduler: &Scheduler, id: u64) -> StoreState {
+    scheduler.get_store(StoreId(id)).unwrap().value.store.state
 }
 
 #[test]
@@ -96,25 +96,43 @@ fn new_cluster_uses_first_stores_feature_level() {
     assert_eq!(scheduler.level(), FeatureLevel::NEWEST);
     assert_eq!(restarted(&scheduler).level(), FeatureLevel::NEWEST);
     assert_eq!(scheduler.region_count().unwrap().value, 1);
+}
 
-    let mut older = Scheduler::new(ClusterId(7), ApiMode::V1);
-    let _ = older.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
-    assert_eq!(join(&mut older, join_request(2, "b", None)).unwrap(), JoinOutcome::Registered);
-    assert_eq!(older.level(), FeatureLevel::FIRST);
-    let is_new = |record: &Record| {
-        matches!(record, Record::LevelRaised(_) | Record::StoreIncarnation { .. })
-    };
-    assert!(
-        !older.snapshot().iter().any(is_new),
-        "the snapshot should remain readable by an older scheduler"
-    );
+#[test]
+fn store_of_an_old_release_is_rejected_with_the_remedy() {
+    let old = Store { git_hash: "tinykv-0.4.0".into(), ..store(1, "a") };
+    // The initial release names no binary, and registers through PD's API.
+    let unnamed = Store { version: "8.5.0".into(), ..store(1, "a") };
+
+    let mut empty = Scheduler::new(ClusterId(7), ApiMode::V1);
+    let request = JoinRequest { store: old, ..join_request(1, "a", None) };
+    for rejected in [
+        join(&mut empty, request.clone()).unwrap_err(),
+        join(&mut cluster(), request).unwrap_err(),
+        empty.bootstrap(unnamed.clone(), Vec::new(), ApiMode::V1).unwrap_err(),
+        cluster().put_store(unnamed).unwrap_err(),
+    ] {
+        assert!(rejected.to_string().contains("stop all nodes"), "{rejected}");
+        assert_eq!(rejected.code(), types::Code::NewerFormat);
+    }
+    assert_eq!(empty.take_outbox(), []);
+}
+
+#[test]
+fn store_of_another_program_cannot_register_beside_those_of_tinykv() {
+    let mut scheduler = cluster();
+    let previous = Store { git_hash: "tinykv-0.5.0".into(), ..store(2, "b") };
+    join(&mut scheduler, JoinRequest { store: previous, ..join_request(2, "b", None) }).unwrap();
+
+    let rejected = scheduler.put_store(store(3, "c")).unwrap_err();
+    assert!(rejected.to_string().contains("does not run tinykv"), "{rejected}");
 }
 
 #[test]
 fn raising_level_requires_support_from_all_stores() {
-    let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-    let _ = scheduler.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
-    let _ = scheduler.put_store(store(2, "b")).unwrap();
+    let mut scheduler = unfinalized();
+    let older = JoinRequest { supported_level: PREVIOUS, ..join_request(2, "b", None) };
+    join(&mut scheduler, older.clone()).unwrap();
     join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let newest = FeatureLevel::NEWEST;
     let rejected = scheduler.raise_level(newest).unwrap_err();
@@ -135,7 +153,8 @@ fn raising_level_requires_support_from_all_stores() {
         let _ = scheduler.raise_level(newest).unwrap();
         assert_eq!(scheduler.level(), newest);
     }
-    let too_old = scheduler.put_store(store(2, "b")).unwrap_err();
+    assert!(scheduler.renew_registration(StoreId(2), PREVIOUS, None).is_err());
+    let too_old = join(&mut scheduler, older).unwrap_err();
     assert!(matches!(too_old, Error::StoreTooOld { .. }), "{too_old}");
     assert_eq!(too_old.code(), types::Code::NewerFormat);
 }
@@ -181,8 +200,7 @@ fn superseded_store_cannot_renew_registration() {
 
 #[test]
 fn restored_scheduler_adopts_level_and_incarnation_from_stores() {
-    let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-    let _ = scheduler.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
+    let mut scheduler = unfinalized();
     let older_backup = restarted(&scheduler);
     join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let _ = scheduler.raise_level(FeatureLevel::NEWEST).unwrap();

@@ -72,7 +72,7 @@ fn records_match_golden_encoding() {
     ] {
         let records = vec![Record::Etcd(change)];
         let encoded = encode(&records);
-        let hex = types::hex::lower(&encoded);
+        let hex = hex::encode(&encoded);
         assert_eq!(hex, format!("15{}", golden.replace(' ', "")));
         assert!((1..encoded.len()).all(|len| decode(&encoded[..len]).is_none()));
         assert_eq!(decode(&encoded), Some(records));

@@ -13,14 +13,12 @@ use scheduler::{
         Relation, Reply, Sort, SortTarget, Txn, Watcher, Watchers,
     },
 };
-use types::{Bytes, FeatureLevel, Seen, StoreId, TimeStamp};
+use types::{Bytes, Seen, StoreId, TimeStamp};
 
-use super::{START, scheduler, scheduler_at};
+use super::{START, scheduler};
 
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Resets to an empty scheduler at a feature level. Example: level 4
-    Level(u32),
     /// Makes the following requests as a tenant, or as an unlimited caller. Example: caller app
     Caller(String),
     /// Runs a transaction. Example: txn "if version:a = 0; put a 1 lease=7; else; get a* limit=1"
@@ -101,7 +99,6 @@ impl Runner for World {
                 return Ok(notifications.map(notification).collect::<Vec<_>>().join("\n"));
             }
 
-            Command::Level(level) => *scheduler = scheduler_at(FeatureLevel(level)),
             Command::Caller(ref name) => self.tenant = Some(name.clone()).filter(|n| n != "root"),
             Command::Advance(seconds) => {
                 self.now.monotonic += Duration::from_secs(seconds);

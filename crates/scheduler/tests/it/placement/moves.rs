@@ -45,14 +45,17 @@ impl Harness {
 
 #[test]
 fn snapshot_count_limits_only_foreign_stores() {
-    for (level, may_move) in [(FeatureLevel::FIRST, false), (FeatureLevel::NEWEST, true)] {
+    for is_tinykv in [false, true] {
         let mut cluster = cluster(4, &["1* 2 3"; 8]);
-        let _ = cluster.scheduler.renew_registration(StoreId(4), level, None).unwrap();
+        if is_tinykv {
+            let level = FeatureLevel::NEWEST;
+            let _ = cluster.scheduler.renew_registration(StoreId(4), level, None).unwrap();
+        }
         cluster.stats(4).receiving_snapshots = 10;
         cluster.store_heartbeat(4);
 
         cluster.run_for(SECOND);
-        assert_eq!(!cluster.moves().is_empty(), may_move);
+        assert_eq!(!cluster.moves().is_empty(), is_tinykv);
     }
 }
 

@@ -125,7 +125,7 @@ fn keyspace_from_an_earlier_release_ranks_between_the_ranges_and_tables_of_tidb(
 fn busy_pool_does_not_keep_another_pool_from_balancing_its_hot_regions() {
     // The busy pool is either even, or has a cold store to which no region may move.
     for (traffic, busy_stores) in [("reads", 3), ("writes", 3), ("writes", 4)] {
-        let mut script = "stores 1-8\nlevel 7\nset region_limit=0 leader_limit=0\n".to_owned();
+        let mut script = "stores 1-8\nset region_limit=0 leader_limit=0\n".to_owned();
         for id in 1..=8 {
             let pool = if id <= busy_stores { "a" } else { "b" };
             writeln!(script, "store {id} labels=\"pool={pool}\"").unwrap();

@@ -7,7 +7,7 @@ use scheduler::{
     testing::{self, Decision},
 };
 use types::{
-    DiskLevel, FeatureLevel, HealthReport, KeyRange, Region, RegionEpoch, RegionId, StoreId,
+    DiskLevel, HealthReport, KeyRange, Region, RegionEpoch, RegionId, StoreId,
     health::network::Latency,
 };
 
@@ -382,7 +382,6 @@ fn sick_stores_receive_no_replicas() {
 #[test]
 fn corrupt_replica_is_removed_first_and_neither_leads_nor_merges() {
     let mut cluster = cluster(4, &["1* 2 3 4", "1* 2 3 4"]);
-    testing::set_level(&mut cluster.scheduler, FeatureLevel::REGION_MERGE);
     cluster.corrupt(2, 1);
     for change in [
         Change::TransferLeader { to: StoreId(2) },
@@ -499,7 +498,7 @@ fn health_needs_recent_reports_of_progress() {
     let kinds = |cluster: &Harness| -> Vec<_> {
         cluster.scheduler.problems(cluster.clock()).iter().map(|(_, it)| it.kind).collect()
     };
-    assert_eq!(kinds(&cluster), [NoProber; 3]);
+    assert_eq!(kinds(&cluster), [NoReport; 3]);
 
     // Store 1 has only a leftover replica of region 2.
     for store in 1..=3 {
