@@ -21,7 +21,7 @@ const PAGES: [&str; 11] = [
     "/regions",
     "/regions?q=%22%3E%3Cscript%3Ealert(&keyspace=%22%3E%3Cscript%3Ealert(",
     "/workload",
-    "/regions?measure=yes&prefix=%22%3E%3Cscript%3Ealert(",
+    "/workload?measure=yes&prefix=%22%3E%3Cscript%3Ealert(",
     "/regions/2",
     "/heatmap",
     "/transactions",

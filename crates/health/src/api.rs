@@ -2,8 +2,8 @@
 //! responses from the same types. [`Faults`](crate::Faults) and [`Backups`](crate::Backups) are
 //! shared in the same way.
 //!
-//! Fields may be added, but not renamed or removed. A new field needs a default, because older
-//! schedulers omit it.
+//! Fields may be added, but not renamed or removed. A new field needs a default, because the
+//! previous release omits it.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,7 @@ pub struct StopVerdict {
     pub nodes: Vec<String>,
     /// The first reasons why the nodes must keep running.
     pub reasons: Vec<String>,
-    /// A stable code for each of the `reasons`. Empty if the scheduler runs release 0.2.0.
-    #[serde(default)]
+    /// A stable code for each of the `reasons`.
     pub codes: Vec<String>,
 }
 

@@ -15,8 +15,8 @@ const NAMED_MAX: usize = 3;
 pub struct Reports {
     /// The report for this command's own certificates, or `None` if the command does not use TLS.
     pub local: Option<Report>,
-    /// The nodes' reports, each with a node name such as `store 1`. Nodes that run older versions
-    /// send no report.
+    /// The nodes' reports, each with a node name such as `store 1`. Nodes without TLS send no
+    /// report.
     pub nodes: Vec<(String, Report)>,
 }
 

@@ -77,7 +77,7 @@ impl KeyUsage {
                 State::Plaintext => continue,
                 State::Unknown => "the state of its encryption is unknown".to_owned(),
                 State::Encrypted { keys: None, .. } => {
-                    "its master key is unknown until it and the schedulers are upgraded".to_owned()
+                    "it has not reported its master key".to_owned()
                 }
                 State::Encrypted { keys: Some(NodeKeys { master_key, listed_keys }), .. } => {
                     usage.needed_by.entry(master_key.clone()).or_default().push(node.clone());

@@ -82,6 +82,28 @@ pub enum StoreCondition {
     Tombstone,
 }
 
+impl StoreCondition {
+    /// Returns the condition's name in tables, plain output, JSON and the dashboard.
+    pub fn name(self) -> &'static str {
+        match self {
+            StoreCondition::Up => "up",
+            StoreCondition::Busy => "busy",
+            StoreCondition::Hung => "hung",
+            StoreCondition::Slow => "slow",
+            StoreCondition::Full => "full",
+            StoreCondition::Backlogged => "backlogged",
+            StoreCondition::Corrupt => "corrupt",
+            StoreCondition::Partitioned => "partitioned",
+            StoreCondition::Evicted => "evicted",
+            StoreCondition::Unreachable => "unreachable",
+            StoreCondition::Disconnected => "disconnected",
+            StoreCondition::Down => "down",
+            StoreCondition::Decommissioning => "decommissioning",
+            StoreCondition::Tombstone => "tombstone",
+        }
+    }
+}
+
 /// The number of regions in each condition. The struct is serialized as JSON output, so fields may
 /// be added but not renamed or removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -145,17 +167,13 @@ impl Health {
         let mut notes = Vec::new();
         // An unavailable store already has a problem, and its last report is outdated.
         let available = snapshot.available_stores();
-        for problem in snapshot.faults.problems.iter().flatten() {
+        for problem in &snapshot.faults.problems {
             let is_explained =
                 !lost.is_empty() && regions.unavailable > 0 && problem.follows_quorum_loss();
             if !is_explained && problem.store.is_none_or(|id| available.contains(&StoreId(id))) {
                 let findings = if problem.kind().is_note() { &mut notes } else { &mut problems };
                 findings.push(problem.finding());
             }
-        }
-        if snapshot.faults.problems.is_none() && snapshot.unread_routes.is_empty() {
-            let message = "the scheduler leader's release does not collect health probes";
-            notes.push(Finding::new(message, "upgrade the schedulers"));
         }
 
         let placement = &snapshot.faults.placement;
@@ -230,7 +248,7 @@ pub fn is_settling(snapshot: &ClusterSnapshot) -> bool {
         && (regions.leaderless + regions.unknown_ranges + regions.under_replicated > 0
             || snapshot.faults.placement.is_unchecked
             || snapshot.region_summary().stores.values().any(|store| store.lagging_voters > 0)
-            || snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start))
+            || snapshot.faults.problems.iter().any(ReportedProblem::follows_start))
 }
 
 /// Returns the problems that probing the nodes reveals. Unlike the other problems, these remain
@@ -375,10 +393,11 @@ fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
 /// a spare. Any other learner awaits promotion. That is not a problem, because every cluster passes
 /// through this state just after it starts, when scripts expect it to be healthy.
 fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
-    let is_spare = snapshot.learners.len() == 1 && snapshot.members.len().is_multiple_of(2);
+    let learners = snapshot.members.iter().filter(|member| member.is_learner);
+    let is_spare = learners.clone().count() == 1 && snapshot.members.len().is_multiple_of(2);
     let until = if is_spare { "while the member count is even" } else { "until it is promoted" };
-    snapshot.learners.iter().map(move |id| {
-        let member = describe_member(&snapshot.members, *id);
+    learners.map(move |learner| {
+        let member = describe_member(&snapshot.members, learner.id);
         format!("{member} is a learner: it does not count towards the quorum {until}")
     })
 }
@@ -517,8 +536,7 @@ fn plaintext_note(ports: &[String]) -> Option<Finding> {
 fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let mut stores_by_version = BTreeMap::<&str, Vec<String>>::new();
     for (store, _) in snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
-        let binary = snapshot.binaries.get(&store.id).filter(|binary| !binary.is_empty());
-        let version = binary.unwrap_or(&store.version);
+        let version = if store.binary.is_empty() { &store.version } else { &store.binary };
         stores_by_version.entry(version).or_default().push(store.id.to_string());
     }
 

@@ -60,8 +60,8 @@ pub struct Faults {
     /// The state of the clocks, if they differ from each other or from the timestamps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clocks: Option<crate::Clocks>,
-    /// The negative or missing evidence of health. `None` if the scheduler's release collects none.
-    pub problems: Option<Vec<ReportedProblem>>,
+    /// The negative or missing evidence of health.
+    pub problems: Vec<ReportedProblem>,
     /// The regions whose leader makes no progress, up to a few hundred per store.
     pub stalled_regions: BTreeSet<u64>,
     /// The regions in which every replica is corrupt.
@@ -77,7 +77,7 @@ pub struct Faults {
     /// The progress of the replicas that are moving, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalancing: Option<crate::Rebalancing>,
-    /// Whether the scheduler has nothing left to move. `None` if its release does not report that.
+    /// Whether the scheduler has nothing left to move. `None` if the faults are unknown.
     pub is_settled: Option<bool>,
 }
 

@@ -165,8 +165,7 @@ impl GcProblem {
 }
 
 impl GcState {
-    /// Evaluates the scheduler's report at the time `now_ms`. An older scheduler omits the fields
-    /// about automatic GC, which then appears to be off.
+    /// Evaluates the scheduler's report at the time `now_ms`.
     pub fn new(report: GcReport, now_ms: u64) -> GcState {
         let keyspaces = report.keyspaces.into_iter();
         let mut state = GcState {

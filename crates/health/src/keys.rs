@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use client::{ClusterState, KeyLayout};
 use serde::Serialize;
 use types::{
-    ApiMode, Bytes, KeyMode, hex,
+    ApiMode, Bytes, KeyMode,
     key::{
         self,
         structure::{KEYSPACE_PREFIX_BYTES, TableKey, keyspace_of, split_int},
@@ -139,7 +139,7 @@ impl KeyFormat {
     pub fn name(&self, request_key: &[u8]) -> KeyName {
         let (keyspace, user_key) = self.split_keyspace(request_key);
         let key = str::from_utf8(user_key).ok().map(str::to_owned);
-        let key_hex = key.is_none().then(|| format!("0x{}", hex::lower(user_key)));
+        let key_hex = key.is_none().then(|| format!("0x{}", hex::encode(user_key)));
         KeyName { label: self.request_key(request_key), key, key_hex, keyspace }
     }
 
@@ -262,7 +262,7 @@ mod tests {
 
     fn format(api_mode: ApiMode, key_mode: Option<KeyMode>) -> KeyFormat {
         let keyspaces = [(0, "DEFAULT".to_owned()), (7, "shop".to_owned())].into();
-        KeyFormat { state: ClusterState { api_mode, key_mode }, keyspaces }
+        KeyFormat { state: ClusterState::new(api_mode, key_mode), keyspaces }
     }
 
     #[test]

@@ -74,8 +74,7 @@ impl Placement {
         if !unenforced.is_empty() {
             placement.notes.push(Finding::new(
                 format!("an exclusive label is not enforced on {}", describe_stores(&unenforced)),
-                "to move other data away, finalize the upgrade and set the label again with \
-                 `tinykv stores label`",
+                "to move other data away, set the label again with `tinykv stores label`",
             ));
         }
         Ok(placement)

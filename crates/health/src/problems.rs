@@ -103,7 +103,6 @@ impl ReportedProblem {
             ProblemKind::OldLocks => {
                 ("locks have held back the resolved timestamp for over a minute", LIST_LOCKS)
             }
-            ProblemKind::NoProber => ("its release has no health probes", "upgrade the store"),
             _ => (self.kind.as_str(), CHECK_STORE),
         };
 

@@ -93,7 +93,7 @@ pub(crate) mod tests {
                 |id: &u64| Peer { id: PeerId(*id), store_id: StoreId(*id), ..Peer::default() };
             let peers = stores.iter().map(peer).collect();
             let region = Region { peers, ..Region::default() };
-            RegionInfo { region, leader: None, down: Vec::new(), pending: Vec::new() }
+            RegionInfo::new(region, None)
         };
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
         let surviving = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
@@ -125,7 +125,7 @@ pub(crate) mod tests {
         for (id, role) in (1..).zip(roles) {
             region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
         }
-        RegionInfo { region, leader: Some(StoreId(1)), down: Vec::new(), pending: Vec::new() }
+        RegionInfo::new(region, Some(StoreId(1)))
     }
 
     #[test]

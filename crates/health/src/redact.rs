@@ -1,7 +1,7 @@
 //! Removes keys and secrets from diagnostic data, so that an operator can share the data.
 //!
-//! The rules apply to finished JSON documents, because nodes of older releases produce some of
-//! them. Keys are not hashed, because a short key can be recovered from its hash.
+//! The rules apply to finished JSON documents, because other nodes produce some of them.
+//! Keys are not hashed, because a short key can be recovered from its hash.
 
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ pub const SPLIT_AT: &str = " split at ";
 pub(crate) const ROUND_FAILED: &str = "the last round failed: ";
 
 /// The phrases in events and findings after which a key may follow. Messages are built from these
-/// constants. Older nodes send the same phrases, so a phrase can be added but not changed.
+/// constants. The previous release sends them too, so a phrase can be added but not changed.
 const SENSITIVE_PHRASES: [&str; 2] = [SPLIT_AT, ROUND_FAILED];
 
 /// Redacts every sensitive field and phrase in `value`. Numbers, such as key counts, are kept.

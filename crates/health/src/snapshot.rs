@@ -51,8 +51,6 @@ pub struct ClusterSnapshot {
     pub state: ClusterState,
     /// The scheduler members.
     pub members: Vec<MemberInfo>,
-    /// The IDs of the scheduler members that do not vote.
-    pub learners: Vec<u64>,
     /// The scheduler members that this machine cannot reach, with the reason.
     pub unreachable_members: BTreeMap<u64, String>,
     /// Whether the scheduler returned a timestamp. Transactions block while the TSO is unavailable.
@@ -64,12 +62,10 @@ pub struct ClusterSnapshot {
     pub replicas: usize,
     /// The key ranges in which placement rules change that number.
     pub replica_overrides: ReplicaOverrides,
-    /// The feature levels, or `None` if the scheduler's version does not support feature levels.
+    /// The feature levels, or `None` if the request for them failed.
     pub levels: Option<FeatureLevels>,
     /// The stores, each with the statistics from its last heartbeat.
     pub stores: Vec<(StoreInfo, StoreStats)>,
-    /// The name and version of the binary that each store runs.
-    pub binaries: BTreeMap<StoreId, String>,
     /// The stores that this machine cannot reach, with the reason.
     pub unreachable_stores: BTreeMap<StoreId, String>,
     /// The stores whose decommission is blocked, with the reason that the scheduler reports.
@@ -90,7 +86,7 @@ pub struct ClusterSnapshot {
     pub has_much_txn_data: bool,
     /// The certificates that the nodes use.
     pub tls: Reports,
-    /// The faults of running nodes. Empty if the scheduler's version does not report them.
+    /// The faults of running nodes.
     pub faults: Faults,
     /// The progress of continuous backups and of a standby.
     pub backups: Backups,
@@ -152,7 +148,7 @@ impl ClusterSnapshot {
         loop {
             let mut snapshot = ClusterSnapshot::gather(client, endpoints).await?;
             // A snapshot with missing reports does not show all regions that lag.
-            if !snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start)
+            if !snapshot.faults.problems.iter().any(ReportedProblem::follows_start)
                 && let Some(summary) = &mut snapshot.summary
             {
                 lagging = summary.keep_lasting_lag(lagging.as_ref());
@@ -167,7 +163,6 @@ impl ClusterSnapshot {
     async fn fetch(client: &Client, endpoints: &[String]) -> client::Result<ClusterSnapshot> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
-        let learners = client.learner_members().await?;
         let unreachable_members = client.unreachable_members(&members).await;
 
         // Continue without a timestamp if the request fails. After a restart, the scheduler may
@@ -192,14 +187,12 @@ impl ClusterSnapshot {
             max_store_down_time(&admin),
             replica_overrides(&admin),
             admin.get("/pd/api/v1/gc/safepoint"),
-            admin.find::<Faults>("/pd/api/v1/faults"),
-            admin.find::<Backups>("/pd/api/v1/backups"),
+            admin.get::<Faults>("/pd/api/v1/faults"),
+            admin.get::<Backups>("/pd/api/v1/backups"),
         );
 
         let mut unread_routes = Vec::new();
-        if let Err(error) = &gc
-            && !matches!(error, AdminError::Rejected { status: 404, .. })
-        {
+        if let Err(error) = &gc {
             unread_routes.push(UnreadRoute::new("the state of GC", error));
         }
         let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
@@ -235,7 +228,6 @@ impl ClusterSnapshot {
             cluster_id: client.cluster_id().0,
             state,
             members,
-            learners,
             unreachable_members,
             tso_available: timestamp.is_some(),
             now_ms,
@@ -243,13 +235,12 @@ impl ClusterSnapshot {
             replica_overrides: replica_overrides.unwrap_or_default(),
             levels: client.feature_levels().await.ok(),
             stores,
-            binaries: client.store_binary_versions().await?,
             unreachable_stores,
             removal_blockers,
             plaintext_ports,
             regions: Vec::new(),
             summary: None,
-            max_store_down_time: down_after,
+            max_store_down_time: down_after.flatten(),
             gc,
             has_much_txn_data,
             tls,
@@ -264,7 +255,7 @@ impl ClusterSnapshot {
             Err(AdminError::Failed(error)) if snapshot.unread_routes.is_empty() => {
                 return Err(error);
             }
-            // The scheduler is too old, or this client cannot use its HTTP API.
+            // This client cannot use its HTTP API.
             Err(_) => {
                 let mut summarizer = Summarizer::for_snapshot(&snapshot);
                 visit_regions(client, KeyRange::all(), |info| summarizer.add(&info)).await?;
@@ -435,38 +426,32 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
     matches!(tokio::time::timeout(TXN_PROBE_TIMEOUT, search).await, Ok(Some(())))
 }
 
-/// Returns a route's response, or records the failure. A route that an older scheduler lacks is
-/// `Ok(None)`, and is not recorded.
+/// Returns a route's response, or records the failure.
 fn or_record<T>(
-    response: Result<Option<T>, AdminError>,
+    response: Result<T, AdminError>,
     subject: &'static str,
     unread: &mut Vec<UnreadRoute>,
 ) -> Option<T> {
-    response.unwrap_or_else(|error| {
-        unread.push(UnreadRoute::new(subject, &error));
-        None
-    })
+    response.map_err(|error| unread.push(UnreadRoute::new(subject, &error))).ok()
 }
 
 async fn max_store_down_time(admin: &AdminClient) -> Result<Option<Duration>, AdminError> {
-    let settings: Value = admin.find("/pd/api/v1/config/schedule").await?.unwrap_or_default();
+    let settings: Value = admin.get("/pd/api/v1/config/schedule").await?;
     Ok(settings["max-store-down-time"].as_str().and_then(|text| parse::duration(text).ok()))
 }
 
-/// Returns `None` if the scheduler's version has no placement rules.
-async fn replica_overrides(admin: &AdminClient) -> Result<Option<ReplicaOverrides>, AdminError> {
-    let counts: Option<Vec<ReplicaCount>> = admin.find("/pd/api/v1/config/rules/replicas").await?;
-    let Some(counts) = counts else { return Ok(None) };
+async fn replica_overrides(admin: &AdminClient) -> Result<ReplicaOverrides, AdminError> {
+    let counts: Vec<ReplicaCount> = admin.get("/pd/api/v1/config/rules/replicas").await?;
 
     let mut segments = Vec::new();
     for ReplicaCount { start_key, count } in counts {
-        let start = parse::bytes::from_hex(&start_key).ok_or_else(|| client::Error::BadAnswer {
+        let start = hex::decode(&start_key).map_err(|_| client::Error::BadAnswer {
             who: "the scheduler".to_owned(),
             what: "the start key of a placement rule is not hexadecimal".to_owned(),
         })?;
         segments.push(ReplicaSegment { start: start.into(), replicas: count });
     }
-    Ok(Some(ReplicaOverrides(segments.into())))
+    Ok(ReplicaOverrides(segments.into()))
 }
 
 /// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.

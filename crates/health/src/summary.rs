@@ -231,12 +231,11 @@ impl Summarizer {
 
 /// Converts a region of the scheduler to the form in which clients see it.
 pub fn region_info(known: &scheduler::RegionInfo) -> RegionInfo {
-    RegionInfo {
-        region: known.region.clone(),
-        leader: known.leader.map(|leader| leader.store_id),
-        down: known.down_peers.iter().map(|(peer, _)| *peer).collect(),
-        pending: known.pending_peers.clone(),
-    }
+    let mut info =
+        RegionInfo::new(known.region.clone(), known.leader.map(|leader| leader.store_id));
+    info.down = known.down_peers.iter().map(|(peer, _)| *peer).collect();
+    info.pending.clone_from(&known.pending_peers);
+    info
 }
 
 #[cfg(test)]
@@ -251,7 +250,9 @@ mod tests {
         for id in ids {
             let region = Region { id: RegionId(id), ..Region::default() };
             let pending = vec![Peer::default()];
-            summarizer.add(&RegionInfo { region, leader: None, down: Vec::new(), pending });
+            let mut info = RegionInfo::new(region, None);
+            info.pending = pending;
+            summarizer.add(&info);
         }
         summarizer.finish()
     }

@@ -139,11 +139,6 @@ impl StoreFailure {
     /// Returns the error code.
     pub fn code(&self) -> Code {
         match self.status.code() {
-            tonic::Code::Unimplemented => Code::Unsupported,
-            // An older store reserves unknown methods for other nodes.
-            tonic::Code::PermissionDenied if self.status.message().contains("role peer is") => {
-                Code::Unsupported
-            }
             tonic::Code::PermissionDenied => Code::RoleMissing,
             _ => Code::StoreUnreachable,
         }
@@ -155,10 +150,6 @@ impl StoreFailure {
         let reason = dial::reason(&self.status);
         let reason = reason.trim_end_matches(&format!(" [{}]", self.code()));
         match self.code() {
-            Code::Unsupported => Finding::new(
-                format!("store {store} runs an older release, so the result is incomplete"),
-                "upgrade the store",
-            ),
             Code::RoleMissing => Finding::new(reason, "use a certificate that has this permission"),
             _ => Finding::new(
                 format!("the result is incomplete without store {store}: {reason}"),

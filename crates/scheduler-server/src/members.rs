@@ -91,8 +91,8 @@ pub(crate) struct LocalMember {
     /// periodically empties this set and searches for those members' new addresses.
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
     api_source: ApiModeSource,
-    /// IDs of the other members that require a fixed API mode, because they have `storage.api` set
-    /// or run an older binary. The first store to join a new cluster may choose the cluster's API
+    /// IDs of the other members that require a fixed API mode, because they have `storage.api` set.
+    /// The first store to join a new cluster may choose the cluster's API
     /// mode only if this set is empty.
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
     foreign_stores: Arc<Mutex<ForeignStores>>,

@@ -17,7 +17,7 @@ use tonic::{Request, Response};
 use types::{Bytes, StoreId};
 
 use crate::collector::{
-    nodes::{Called, Failure, Nodes, Topology, call},
+    nodes::{Called, Nodes, Topology, call},
     service::{BATCH_REGIONS, ConsoleService},
 };
 
@@ -65,7 +65,7 @@ pub(crate) async fn gather(
     };
     let from_leader = async {
         let Some(leader) = &topology.leader else {
-            return Err(Failure::Failed("no leader".to_owned()));
+            return Err("no leader".to_owned());
         };
         let report = report(nodes, local, leader).await?;
         let remote = (!nodes.is_local(leader)).then_some(leader);
@@ -99,25 +99,21 @@ pub(crate) async fn gather(
         faults,
         backups,
     };
-    let cost = if is_listed { cost } else { summarize(nodes, local, &mut facts).await? };
+    let cost = if is_listed { cost } else { summarize(nodes, &mut facts).await? };
     Some((facts, cost))
 }
 
 /// Adds the summary of the regions, which depends on the probes. Returns the time taken.
-async fn summarize(nodes: &Nodes, local: &ConsoleService, facts: &mut Facts) -> Option<Duration> {
+async fn summarize(nodes: &Nodes, facts: &mut Facts) -> Option<Duration> {
     let snapshot = crate::collector::view::snapshot(facts, Vec::new());
-    let remote = facts.topology.leader.as_ref().filter(|leader| !nodes.is_local(leader));
-    if remote.is_some() && facts.report.is_ok() {
+    let is_remote = facts.topology.leader.as_ref().is_some_and(|leader| !nodes.is_local(leader));
+    if is_remote && facts.report.is_ok() {
         let started_at = Instant::now();
-        let fetched =
-            match nodes.region_summary(&facts.topology, &ImpairedStores::of(&snapshot)).await {
-                Err(Failure::TooOld) => {
-                    regions(nodes, local, remote).await.map(|(all, _)| facts.regions = all)
-                }
-                summary => summary.map(|summary| facts.summary = Some(summary)),
-            };
-        match fetched {
-            Ok(()) => return Some(started_at.elapsed()),
+        match nodes.region_summary(&facts.topology, &ImpairedStores::of(&snapshot)).await {
+            Ok(summary) => {
+                facts.summary = Some(summary);
+                return Some(started_at.elapsed());
+            }
             Err(failure) => facts.report = Err(failure),
         }
     }

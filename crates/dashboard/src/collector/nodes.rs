@@ -23,7 +23,7 @@ use scheduler::{Scheduler, Store, StoreFilter, StoreState};
 use scheduler_server::web::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX, Member, PdService, backup_progress};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tonic::{Code, Response, Status, body::Body, transport::Channel};
+use tonic::{Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
 use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
 
@@ -36,16 +36,8 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The reason for a call that timed out.
 pub(crate) const NO_RESPONSE: &str = "does not respond";
 
-/// The reason why a call failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// The node responded, but runs a release that does not have the method.
-    TooOld,
-    /// The node is unreachable or returned an error.
-    Failed(String),
-}
-
-pub(crate) type Called<T> = Result<T, Failure>;
+/// The response to a call, or the reason why the call failed.
+pub(crate) type Called<T> = Result<T, String>;
 
 /// The replicated state of the cluster, except for regions and keyspaces.
 #[derive(Debug)]
@@ -209,15 +201,9 @@ impl Nodes {
         topology: &Topology,
         now_ms: u64,
     ) -> Result<GcState, String> {
-        match self
-            .get_from_leader(topology, "/pd/api/v1/gc/safepoint", CALL_TIMEOUT)
-            .await
-            .and_then(parse)
-        {
-            Ok(report) => Ok(GcState::new(report, now_ms)),
-            Err(Failure::TooOld) => Err("the scheduler leader runs an older release".to_owned()),
-            Err(Failure::Failed(reason)) => Err(reason),
-        }
+        let report =
+            self.get_from_leader(topology, "/pd/api/v1/gc/safepoint", CALL_TIMEOUT).await?;
+        Ok(GcState::new(parse(report)?, now_ms))
     }
 
     /// Fetches the nodes' faults, as `tinykv status` does.
@@ -242,7 +228,7 @@ impl Nodes {
         limit: Duration,
     ) -> Called<Value> {
         let Some(leader) = &topology.leader else {
-            return Err(Failure::Failed("the scheduler has no leader".to_owned()));
+            return Err("the scheduler has no leader".to_owned());
         };
         let address =
             if self.is_local(leader) { &self.own_address } else { &leader.client_address };
@@ -255,18 +241,16 @@ impl Nodes {
 
             let status = response.status();
             let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
-            Ok((status, body.to_bytes()))
+            Ok::<_, String>((status, body.to_bytes()))
         };
         let fetched = tokio::time::timeout(limit, fetch).await;
-        let fetched =
-            fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")));
-        let (status, body) = fetched.map_err(Failure::Failed)?;
+        let (status, body) =
+            fetched.map_err(|_| format!("the scheduler leader {NO_RESPONSE}"))??;
 
         match serde_json::from_slice(&body) {
-            _ if status == http::StatusCode::NOT_FOUND => Err(Failure::TooOld),
             Ok(json) if status.is_success() => Ok(json),
-            Ok(Value::String(message)) => Err(Failure::Failed(message)),
-            _ => Err(Failure::Failed(String::from_utf8_lossy(&body).trim().to_owned())),
+            Ok(Value::String(message)) => Err(message),
+            _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
         }
     }
 
@@ -305,18 +289,16 @@ impl Nodes {
 pub(crate) async fn call<T>(rpc: impl Future<Output = Result<Response<T>, Status>>) -> Called<T> {
     match tokio::time::timeout(CALL_TIMEOUT, rpc).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Failure::TooOld),
-        Ok(Err(status)) => Err(Failure::Failed(dial::reason(&status))),
-        Err(_) => Err(Failure::Failed(NO_RESPONSE.to_owned())),
+        Ok(Err(status)) => Err(dial::reason(&status)),
+        Err(_) => Err(NO_RESPONSE.to_owned()),
     }
 }
 
 fn parse<T: DeserializeOwned>(response: Value) -> Called<T> {
-    serde_json::from_value(response)
-        .map_err(|error| Failure::Failed(format!("invalid response: {error}")))
+    serde_json::from_value(response).map_err(|error| format!("invalid response: {error}"))
 }
 
 fn cluster_state(scheduler: &Scheduler) -> ClusterState {
     let key_mode = scheduler.key_mode().ok().and_then(|mode| mode.value);
-    ClusterState { api_mode: scheduler.api_mode(), key_mode }
+    ClusterState::new(scheduler.api_mode(), key_mode)
 }

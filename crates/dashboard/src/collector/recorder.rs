@@ -32,7 +32,7 @@ use crate::collector::{
     describe,
     heatmap::{self, Columns},
     history::History,
-    nodes::{Failure, Nodes, call},
+    nodes::{Nodes, call},
     service::BATCH_REGIONS,
     timeline::Timeline,
 };
@@ -130,12 +130,7 @@ impl Recorder {
             );
             members.insert(nodes.pd.member().id, own_usage.read());
 
-            let mut stores = BTreeMap::new();
-            for (store, probe) in probes {
-                if !matches!(probe, Err(Failure::TooOld)) {
-                    stores.insert(store, probe.ok());
-                }
-            }
+            let stores = probes.into_iter().map(|(store, probe)| (store, probe.ok())).collect();
             self.records().history.record(at_ms, stores, members, topology.regions);
             probe_time = self.clock.monotonic().saturating_sub(start);
         }
@@ -298,8 +293,7 @@ impl Recorder {
             for (member, response) in join_all(calls).await {
                 let id = member.id;
                 let (cursor, failures) = peers.entry(id).or_default();
-                let is_failed = matches!(response, Err(Failure::Failed(_)));
-                *failures = if is_failed { failures.saturating_add(1) } else { 0 };
+                *failures = if response.is_err() { failures.saturating_add(1) } else { 0 };
                 if let Ok(response) = response {
                     *cursor = self.merge(response);
                 }

@@ -14,10 +14,7 @@ use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore}
 use tls::{Kind, Report, Urgency};
 use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, parse::Address};
 
-use crate::collector::{
-    facts::Facts,
-    nodes::{Called, Failure},
-};
+use crate::collector::{facts::Facts, nodes::Called};
 
 /// The state of the cluster at one time, as the pages show it.
 pub(crate) struct View {
@@ -88,14 +85,14 @@ impl View {
 
 impl Facts {
     fn has_leader(&self) -> bool {
-        !matches!(self.report, Err(Failure::Failed(_)))
+        self.report.is_ok()
     }
 
     /// Returns the failure to read a route, which must not look like a healthy cluster. A
     /// missing leader and a cluster without stores have their own findings.
     fn unread_route(&self) -> Option<UnreadRoute> {
         let (subject, reason) = match (&self.faults, &self.gc) {
-            (Err(Failure::Failed(reason)), _) => ("the faults of the nodes", reason),
+            (Err(reason), _) => ("the faults of the nodes", reason),
             (Ok(_), Err(reason)) => ("the state of GC", reason),
             _ => return None,
         };
@@ -118,12 +115,10 @@ impl Facts {
 
 /// Converts a region for the health evaluation and for the pages.
 fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
-    let info = RegionInfo {
-        region: wire::region(reported.region.unwrap_or_default()),
-        leader: Some(StoreId(reported.leader_store_id)).filter(|store| !store.is_none()),
-        down: reported.down_peers.iter().map(wire::peer).collect(),
-        pending: reported.pending_peers.iter().map(wire::peer).collect(),
-    };
+    let leader = Some(StoreId(reported.leader_store_id)).filter(|store| !store.is_none());
+    let mut info = RegionInfo::new(wire::region(reported.region.unwrap_or_default()), leader);
+    info.down = reported.down_peers.iter().map(wire::peer).collect();
+    info.pending = reported.pending_peers.iter().map(wire::peer).collect();
 
     let replica = |peer: &Peer| model::Replica {
         id: peer.id.0,
@@ -154,23 +149,20 @@ pub(crate) fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapsh
     let report = facts.report.as_ref().ok();
 
     let leader = topology.leader.as_ref().filter(|_| facts.has_leader()).map(|leader| leader.id);
-    let members = topology.members.iter().map(|member| MemberInfo {
-        name: member.name.clone(),
-        id: member.id,
-        client_urls: vec![member.client_url()],
-        is_leader: leader == Some(member.id),
+    let members = topology.members.iter().map(|member| {
+        let mut info = MemberInfo::default();
+        info.name.clone_from(&member.name);
+        info.id = member.id;
+        info.client_urls = vec![member.client_url()];
+        info.is_leader = leader == Some(member.id);
+        info.is_learner = member.is_learner;
+        info
     });
-    let learners = topology.members.iter().filter(|member| member.is_learner);
 
     let stores: Vec<_> = topology.stores.iter().map(|meta| store(facts, meta)).collect();
     let infos: Vec<StoreInfo> = stores.iter().map(|(info, _)| info.clone()).collect();
     let mut unreachable_stores = unreachable(&facts.stores);
     unreachable_stores.extend(health::replaced_stores(&infos));
-
-    let mut binaries = BTreeMap::new();
-    for store in &topology.stores {
-        binaries.insert(store.id, store.git_hash.clone());
-    }
 
     let blocker = |id| Some((id, facts.reported(id)?.decommission_blocker.clone()?));
     let has_txn_data = topology.state.key_mode == Some(KeyMode::Txn)
@@ -181,7 +173,6 @@ pub(crate) fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapsh
         cluster_id: facts.cluster_id,
         state: topology.state,
         members: members.collect(),
-        learners: learners.map(|member| member.id).collect(),
         unreachable_members: unreachable(&facts.members),
         tso_available: report.is_none_or(|report| report.is_tso_available),
         now_ms: facts.now_ms,
@@ -192,7 +183,6 @@ pub(crate) fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapsh
             && facts.gc.as_ref().is_ok_and(GcState::has_no_collector)
             && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES),
         stores,
-        binaries,
         unreachable_stores,
         removal_blockers: topology.stores.iter().filter_map(|store| blocker(store.id)).collect(),
         plaintext_ports,
@@ -213,35 +203,34 @@ fn store(facts: &Facts, meta: &scheduler::Store) -> (StoreInfo, StoreStats) {
     let probe = facts.stores.get(&meta.id).and_then(|probe| probe.as_ref().ok());
     let heartbeat_ms = reported.heartbeat_age_ms.map(|age| facts.now_ms.saturating_sub(age));
 
-    let info = StoreInfo {
-        id: meta.id,
-        address: meta.address.clone(),
-        status_address: meta.status_address.clone(),
-        version: meta.version.clone(),
-        state: match meta.state {
-            scheduler::StoreState::Up => StoreState::Up,
-            scheduler::StoreState::Offline => StoreState::Offline,
-            scheduler::StoreState::Tombstone => StoreState::Tombstone,
-        },
-        last_heartbeat_ms: heartbeat_ms.unwrap_or(0),
-        labels: meta.labels.iter().cloned().collect(),
+    let mut info = StoreInfo::default();
+    info.id = meta.id;
+    info.address.clone_from(&meta.address);
+    info.status_address.clone_from(&meta.status_address);
+    info.version.clone_from(&meta.version);
+    info.binary.clone_from(&meta.git_hash);
+    info.state = match meta.state {
+        scheduler::StoreState::Up => StoreState::Up,
+        scheduler::StoreState::Offline => StoreState::Offline,
+        scheduler::StoreState::Tombstone => StoreState::Tombstone,
     };
+    info.last_heartbeat_ms = heartbeat_ms.unwrap_or(0);
+    info.labels = meta.labels.iter().cloned().collect();
 
-    let stats = StoreStats {
-        capacity: reported.capacity_bytes,
-        available: reported.available_bytes,
-        used: reported.used_bytes,
-        memory_total: probe.map_or(0, |probe| probe.memory_limit_bytes),
-        memory_used: probe.map_or(0, |probe| probe.memory_used_bytes),
-        is_busy: reported.is_busy,
-    };
+    let mut stats = StoreStats::default();
+    stats.capacity = reported.capacity_bytes;
+    stats.available = reported.available_bytes;
+    stats.used = reported.used_bytes;
+    stats.memory_total = probe.map_or(0, |probe| probe.memory_limit_bytes);
+    stats.memory_used = probe.map_or(0, |probe| probe.memory_used_bytes);
+    stats.is_busy = reported.is_busy;
     (info, stats)
 }
 
 fn unreachable<Id: Copy + Ord, T>(probes: &BTreeMap<Id, Called<T>>) -> BTreeMap<Id, String> {
     let mut reasons = BTreeMap::new();
     for (id, probe) in probes {
-        if let Err(Failure::Failed(reason)) = probe {
+        if let Err(reason) = probe {
             reasons.insert(*id, reason.clone());
         }
     }
@@ -249,12 +238,16 @@ fn unreachable<Id: Copy + Ord, T>(probes: &BTreeMap<Id, Called<T>>) -> BTreeMap<
 }
 
 fn levels(cluster: FeatureLevel, report: &LeaderReport) -> FeatureLevels {
-    let stores = report.stores.iter().map(|store| StoreLevel {
-        id: StoreId(store.id),
-        address: String::new(),
-        knows: FeatureLevel(store.supported_level),
-    });
-    FeatureLevels { cluster, newest: FeatureLevel(report.newest_level), stores: stores.collect() }
+    let mut levels = FeatureLevels::default();
+    levels.cluster = cluster;
+    levels.newest = FeatureLevel(report.newest_level);
+    for store in &report.stores {
+        let mut level = StoreLevel::default();
+        level.id = StoreId(store.id);
+        level.knows = FeatureLevel(store.supported_level);
+        levels.stores.push(level);
+    }
+    levels
 }
 
 /// Returns the non-loopback addresses that accept plaintext, and the nodes' TLS reports.
@@ -310,40 +303,26 @@ fn findings(
     }
 
     let mut notes = convert(health.notes);
-    let old_stores = facts.stores.iter().filter(|(_, probe)| **probe == Err(Failure::TooOld));
-    notes.extend(old_stores.map(|(id, _)| {
-        let message = format!("store {id} runs an older release, so the charts omit its requests");
-        problem(message, "upgrade the store")
-    }));
-
-    notes.extend(match &facts.report {
-        Ok(report) if report.is_recording => None,
-        Ok(_) => Some(problem(
+    if facts.report.as_ref().is_ok_and(|report| !report.is_recording) {
+        notes.push(problem(
             "the scheduler leader records no events and no heatmap",
             "set `http.dashboard = true` on every scheduler",
-        )),
-        Err(_) => Some(old_leader("sizes, heartbeats, events and the heatmap")),
-    });
+        ));
+    }
     (convert(health.problems), notes)
-}
-
-fn old_leader(missing: &str) -> Problem {
-    let message = format!("the scheduler leader runs an older release, so {missing} are unknown");
-    problem(message, "upgrade the leader, or move the leadership with `tinykv scheduler transfer`")
 }
 
 fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::Nodes {
     let stores = snapshot.stores.iter().zip(&health.stores).map(|((info, stats), health)| {
-        let (state, severity) = describe_condition(&health.condition);
-        let binary = snapshot.binaries.get(&info.id).filter(|binary| !binary.is_empty());
+        let version = if info.binary.is_empty() { &info.version } else { &info.binary };
         model::Store {
             id: info.id.0,
             address: info.address.clone(),
-            state: state.to_owned(),
-            severity,
+            state: health.condition.name().to_owned(),
+            severity: severity_of(health.condition),
             labels: info.labels.clone().into_iter().collect(),
             zone: snapshot.zone_of(info),
-            version: binary.unwrap_or(&info.version).clone(),
+            version: version.clone(),
             replicas: health.replicas,
             leaders: health.leaders,
             used_bytes: stats.used,
@@ -383,22 +362,17 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
     model::Nodes { stores: stores.collect(), schedulers: schedulers.collect() }
 }
 
-fn describe_condition(condition: &StoreCondition) -> (&'static str, Severity) {
+fn severity_of(condition: StoreCondition) -> Severity {
+    use StoreCondition as Is;
     match condition {
-        StoreCondition::Up => ("up", Severity::Good),
-        StoreCondition::Busy => ("busy", Severity::Warning),
-        StoreCondition::Hung => ("hung", Severity::Critical),
-        StoreCondition::Slow => ("slow", Severity::Warning),
-        StoreCondition::Full => ("full", Severity::Critical),
-        StoreCondition::Backlogged => ("backlogged", Severity::Warning),
-        StoreCondition::Corrupt => ("corrupt", Severity::Critical),
-        StoreCondition::Partitioned => ("partitioned", Severity::Warning),
-        StoreCondition::Evicted => ("evicted", Severity::Neutral),
-        StoreCondition::Unreachable => ("unreachable", Severity::Critical),
-        StoreCondition::Disconnected => ("disconnected", Severity::Critical),
-        StoreCondition::Down => ("down", Severity::Critical),
-        StoreCondition::Decommissioning => ("decommissioning", Severity::Warning),
-        StoreCondition::Tombstone => ("tombstone", Severity::Neutral),
+        Is::Up => Severity::Good,
+        Is::Evicted | Is::Tombstone => Severity::Neutral,
+        Is::Busy | Is::Slow | Is::Backlogged | Is::Partitioned | Is::Decommissioning => {
+            Severity::Warning
+        }
+        Is::Hung | Is::Full | Is::Corrupt | Is::Unreachable | Is::Disconnected | Is::Down => {
+            Severity::Critical
+        }
     }
 }
 
@@ -414,12 +388,11 @@ fn certificate(security: Option<&NodeSecurity>, now_ms: u64) -> Option<model::Ce
 }
 
 fn operators(facts: &Facts) -> model::Result<Vec<model::Operator>> {
-    let report = facts.report.as_ref().map_err(|failure| match failure {
-        Failure::TooOld => old_leader("the operators"),
-        Failure::Failed(_) => problem(
+    let report = facts.report.as_ref().map_err(|_| {
+        problem(
             "cannot list the operators: the scheduler has no leader",
             "start a majority of the scheduler members",
-        ),
+        )
     })?;
     let operators = report.operators.iter().map(|operator| model::Operator {
         region: operator.region_id,

@@ -9,7 +9,7 @@ use askama::Template;
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::{Cluster, Frame, Params, param, render, workload};
+use super::{Cluster, Frame, Params, param, render};
 use crate::{
     model::{Problem, Region, Regions},
     region_map::{self, Column},
@@ -54,11 +54,6 @@ struct Selection<'a> {
 }
 
 pub(crate) async fn list(source: Cluster, params: Params) -> Response {
-    // Bookmarks from 0.4.0 measure the space on this page.
-    if params.contains_key("measure") {
-        return workload::show(source, params).await;
-    }
-
     let (frame, all) = match Frame::around(&source, "Regions", source.regions()).await {
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),

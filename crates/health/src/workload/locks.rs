@@ -85,7 +85,7 @@ fn as_string<S: Serializer>(ts: &u64, serializer: S) -> Result<S::Ok, S::Error> 
 impl Monitor {
     /// Lists the locks in one keyspace or in all. `now_ms` is the time of the TSO.
     pub async fn locks(&self, keyspace: Option<u32>, now_ms: u64) -> Locks {
-        // An older store would parse a raw cluster's lock column family, which may hold user data.
+        // A raw cluster has no locks, and its lock column family may hold user data.
         if self.keys.state.txn_ranges().is_empty() {
             return Locks::default();
         }
@@ -276,7 +276,7 @@ mod tests {
             list(1, vec![holder(2000, b"x\0\0\0z", 3000, "")], true),
             list(2, vec![older, holder(2000, b"x\0\0\0b", 9000, "app:1")], false),
         ];
-        let state = ClusterState { api_mode: ApiMode::V2, key_mode: None };
+        let state = ClusterState::new(ApiMode::V2, None);
         let keys = KeyFormat { state, keyspaces: [(0, "DEFAULT".to_owned())].into() };
 
         let merged = Locks::merge(lists, &keys, 6000);

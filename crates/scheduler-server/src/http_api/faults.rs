@@ -54,7 +54,7 @@ pub(super) async fn list(
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
             stores: faulty,
-            problems: Some(scheduler.problems(now).into_iter().map(ReportedProblem::new).collect()),
+            problems: scheduler.problems(now).into_iter().map(ReportedProblem::new).collect(),
             stalled_regions: scheduler.stalled_regions(now).iter().map(|id| id.0).collect(),
             clocks: crate::monitoring::clocks::report(scheduler, now),
             scheduler_disk_delay_ms,

@@ -1,11 +1,7 @@
 //! HTTP handlers for region label rules. TiDB stores table attributes as such rules, and uses them
 //! to pause scheduling while it ingests data.
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{
     Json, Router,
@@ -13,10 +9,11 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
+use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use scheduler::{Label, LabelRule, LabelTtl};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::{KeyRange, hex, parse};
+use types::{KeyRange, parse};
 
 use super::{ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
@@ -24,9 +21,8 @@ use crate::service::pd::PdService;
 /// The only rule type.
 const KEY_RANGE: &str = "key-range";
 
-const WEEKDAYS_FROM_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-const MONTHS: [&str; 12] =
-    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+/// Go's `time.UnixDate`, in UTC.
+const DATE_FORMAT: &str = "%a %b %e %H:%M:%S UTC %Y";
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
@@ -164,7 +160,7 @@ impl LabelRequest {
 fn rule_json(rule: &LabelRule) -> Value {
     let range = |range: &KeyRange| {
         let KeyRange { start, end } = range;
-        json!({ "start_key": hex::lower(start), "end_key": hex::lower(end) })
+        json!({ "start_key": hex::encode(start), "end_key": hex::encode(end) })
     };
     let label = |Label { key, value, ttl }: &Label| match *ttl {
         None => json!({ "key": key, "value": value }),
@@ -194,23 +190,15 @@ pub(super) fn format_duration(seconds: u64) -> String {
 
 /// Formats Unix seconds as the `date` command does, in UTC.
 fn format_date(seconds: u64) -> String {
-    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
-    let text = text.to_string();
-    let number = |at: usize| text[at..at + 2].parse::<usize>().unwrap_or(1);
-    let weekday = WEEKDAYS_FROM_EPOCH[(seconds / 86_400 % 7) as usize];
-    let month = MONTHS[number(5) - 1];
-    let day = number(8);
-    format!("{weekday} {month} {day:2} {} UTC {}", &text[11..19], &text[..4])
+    let time = i64::try_from(seconds).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
+    time.unwrap_or(Timestamp::MAX).strftime(DATE_FORMAT).to_string()
 }
 
-/// Parses the output of [`format_date`]. Other time zones are rejected, because their
-/// abbreviations are ambiguous.
+/// Parses the output of [`format_date`]. Other time zones than UTC and GMT are rejected, because
+/// their abbreviations are ambiguous.
 fn parse_date(text: &str) -> Option<u64> {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let [_, month, day, time, "UTC" | "GMT", year] = words[..] else { return None };
-    let month = MONTHS.iter().position(|name| *name == month)? + 1;
-    let parsed = humantime::parse_rfc3339(&format!("{year}-{month:02}-{day:0>2}T{time}Z")).ok()?;
-    Some(parsed.duration_since(UNIX_EPOCH).ok()?.as_secs())
+    let time = DateTime::strptime(DATE_FORMAT, text.replace("GMT", "UTC")).ok()?;
+    u64::try_from(Offset::UTC.to_timestamp(time).ok()?.as_second()).ok()
 }
 
 #[cfg(test)]
@@ -220,9 +208,10 @@ mod tests {
     #[test]
     fn dates_and_durations_use_the_formats_of_go() {
         assert_eq!(format_date(1_772_600_461), "Wed Mar  4 05:01:01 UTC 2026");
-        for seconds in [0, 1_772_600_461, 253_402_300_799] {
+        for seconds in [0, 1_772_600_461, 253_402_207_200] {
             assert_eq!(parse_date(&format_date(seconds)), Some(seconds));
         }
+        assert_eq!(parse_date("Wed Mar 4 05:01:01 GMT 2026"), Some(1_772_600_461));
         for text in ["", "Wed Mar  4 05:01:01 CST 2026", "Wed Mär 44 05:01:01 UTC 2026"] {
             assert_eq!(parse_date(text), None);
         }

@@ -12,7 +12,7 @@ use crate::service::pd::PdService;
 pub(super) async fn show(State(pd): State<PdService>) -> ApiResult {
     let levels = call_core(&pd, |scheduler, _| scheduler.levels()).await?;
     let stores = levels.stores.iter().map(
-        |(id, address, supported)| json!({ "id": id.0, "address": address, "knows": supported.0 }),
+        |(id, address, supported)| json!({ "id": id.0, "address": address, "supported_level": supported.0 }),
     );
     Ok(Json(json!({
         "level": levels.cluster.0,

@@ -37,7 +37,7 @@ use types::{
     parse::address::Address,
 };
 
-use self::evidence::{Evidence, Reason, ReasonCode, StoreFailure};
+use self::evidence::{Evidence, Reason, ReasonCode};
 use super::{ApiError, call_core};
 use crate::{
     members::{MESSAGE_BYTES_MAX, join::introduce},
@@ -150,8 +150,7 @@ fn is_on_host(address: &str, host: &str) -> bool {
     })
 }
 
-/// Returns why regions need the `stopping` stores. Ends at the first page that has a reason,
-/// unless that reason is only the version of a store.
+/// Returns why regions need the `stopping` stores. Ends at the first page that has a reason.
 async fn check_regions(
     pd: &PdService,
     stores: &[Store],
@@ -167,7 +166,6 @@ async fn check_regions(
         request.links.push(metapb::Store { id: store.id.0, address, ..Default::default() });
     }
 
-    let mut unsupported = Vec::new();
     let mut page_started = Instant::now();
     loop {
         let rest = KeyRange { start: request.start_key.clone(), ..KeyRange::all() };
@@ -188,7 +186,7 @@ async fn check_regions(
         request.links.clear();
         channels.retain(|store, _| !evidence.has_failed(*store));
 
-        if reasons.iter().any(|reason| reason.code != ReasonCode::Unsupported) {
+        if !reasons.is_empty() {
             if page_started.elapsed() > RETRY_TIME {
                 return Ok(reasons);
             }
@@ -196,12 +194,8 @@ async fn check_regions(
             continue;
         }
 
-        // A caller may excuse old stores, so they must not hide a problem on a later page.
-        if unsupported.is_empty() {
-            unsupported = reasons;
-        }
         if request.end_key.is_empty() {
-            return Ok(unsupported);
+            return Ok(Vec::new());
         }
         request.start_key = request.end_key.clone();
         page_started = Instant::now();
@@ -211,14 +205,12 @@ async fn check_regions(
 async fn ask_store(
     channel: Result<Channel, String>,
     request: CheckStopRequest,
-) -> Result<CheckStopResponse, StoreFailure> {
-    let channel = channel.map_err(StoreFailure::Other)?;
-    let mut client = VerifyClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+) -> Result<CheckStopResponse, String> {
+    let mut client = VerifyClient::new(channel?).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(STORE_TIMEOUT, client.check_stop(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(StoreFailure::TooOld),
-        Ok(Err(status)) => Err(StoreFailure::Other(dial::reason(&status))),
-        Err(_) => Err(StoreFailure::Other("it does not respond".to_owned())),
+        Ok(Err(status)) => Err(dial::reason(&status)),
+        Err(_) => Err("it does not respond".to_owned()),
     }
 }
 

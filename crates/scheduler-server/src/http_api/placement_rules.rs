@@ -23,7 +23,7 @@ use scheduler::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
-use types::{KeyMode, KeyRange, Peer, RegionId, hex};
+use types::{KeyMode, KeyRange, Peer, RegionId};
 
 use super::{
     ApiError, ApiResult, boxed, call_core, parse_body,
@@ -229,7 +229,7 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     });
     let overrides = read.await?;
     let segments = overrides.0.iter().map(|segment| ReplicaCount {
-        start_key: hex::lower(&segment.start),
+        start_key: hex::encode(&segment.start),
         count: segment.replicas,
     });
     respond(&segments.collect::<Vec<_>>())
@@ -619,8 +619,8 @@ impl Listing {
             "id": rule.id,
             "index": rule.index,
             "override": rule.overrides,
-            "start_key": hex::lower(&rule.range.start),
-            "end_key": hex::lower(&rule.range.end),
+            "start_key": hex::encode(&rule.range.start),
+            "end_key": hex::encode(&rule.range.end),
             "role": role.name(),
             "is_witness": false,
             "count": rule.count,

@@ -11,7 +11,7 @@ use axum::{
 use client::KeyLayout;
 use scheduler::Response;
 use serde_json::json;
-use types::{Bytes, KeyMode, KeyRange, RegionId, hex};
+use types::{Bytes, KeyMode, KeyRange, RegionId};
 
 use super::{
     ApiError, ApiResult, boxed, call_core,
@@ -106,7 +106,10 @@ async fn range_holes(State(pd): State<PdService>) -> ApiResult {
     .await?;
     let holes = holes(covered.iter());
     Ok(Json(
-        holes.iter().map(|hole| json!([hex::upper(&hole.start), hex::upper(&hole.end)])).collect(),
+        holes
+            .iter()
+            .map(|hole| json!([hex::encode_upper(&hole.start), hex::encode_upper(&hole.end)]))
+            .collect(),
     ))
 }
 

@@ -14,7 +14,7 @@ use health::{ImpairedStores, Summarizer};
 use proto::metapb;
 use scheduler::{Direction, RegionInfo, Scheduler, StoreState, Traffic};
 use serde_json::{Value, json};
-use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, hex, parse};
+use types::{Bytes, KeyRange, Peer, PeerRole, RegionId, StoreId, parse};
 
 use super::{
     ApiError, ApiResult, call_core, placement_state,
@@ -96,7 +96,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
                 info.region.peers.iter().flat_map(|peer| scheduler.get_store(peer.store_id));
             stores.any(|found| found.value.store.state == StoreState::Offline)
         },
-        "empty-region" => |scheduler, info| is_empty(scheduler.level(), info),
+        "empty-region" => |_, info| info.is_empty(),
         "hot-region" => |scheduler, info| {
             let traffic = scheduler.region_traffic(info.region.id);
             Direction::ALL.into_iter().any(|direction| traffic.is_hot(direction))
@@ -117,12 +117,6 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
 
 fn desired_peers(scheduler: &Scheduler, info: &RegionInfo) -> usize {
     scheduler.desired_replicas(info) + scheduler.desired_learners(info)
-}
-
-/// Returns whether a region counts as empty. Size 0 normally means unknown, but stores that predate
-/// region merge also report it for empty regions.
-pub(super) fn is_empty(level: FeatureLevel, info: &RegionInfo) -> bool {
-    info.is_empty() || (info.approximate_size == 0 && level < FeatureLevel::REGION_MERGE)
 }
 
 /// Returns the region with the given ID.
@@ -197,8 +191,8 @@ pub(super) fn region_json((info, traffic): &Listed) -> Value {
 
     json!({
         "id": region.id.0,
-        "start_key": hex::upper(&region.range.start),
-        "end_key": hex::upper(&region.range.end),
+        "start_key": hex::encode_upper(&region.range.start),
+        "end_key": hex::encode_upper(&region.range.end),
         "epoch": { "conf_ver": region.epoch.conf_ver, "version": region.epoch.version },
         "peers": region.peers.iter().map(peer_json).collect::<Vec<_>>(),
         "leader": leader.as_ref().map_or(json!({}), peer_json),
@@ -262,8 +256,8 @@ pub(super) fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
 /// # Errors
 /// Returns 400 Bad Request if `text` is not valid hex.
 pub(super) fn from_hex(text: &str) -> Result<Bytes, ApiError> {
-    let key = parse::bytes::from_hex(text).map(Bytes::from);
-    key.ok_or_else(|| ApiError::bad_request(format!("invalid hex key: {text}")))
+    let key = hex::decode(text).map(Bytes::from);
+    key.map_err(|_| ApiError::bad_request(format!("invalid hex key: {text}")))
 }
 
 #[cfg(test)]
@@ -337,7 +331,6 @@ mod tests {
 
     #[test]
     fn key_encoding_matches_pd() {
-        assert_eq!(hex::upper(b"r\x00\xff"), "7200FF");
         let key = |key: &[u8], query| stored_key(key.to_vec(), query).map_err(|error| error.1);
         assert_eq!(key(b"7200fF", "limit=1&format=hex").as_deref(), Ok(&b"r\x00\xff"[..]));
         assert_eq!(key(b"\xff", "format=").as_deref(), Ok(&b"\xff"[..]));

@@ -13,7 +13,7 @@ use types::{KeyRange, Peer, PeerRole, StoreId};
 use super::{
     ApiError, ApiResult, call_core,
     region_scan::visit,
-    regions::{is_empty, query_value, stored_key},
+    regions::{query_value, stored_key},
     to_object,
 };
 use crate::service::pd::PdService;
@@ -64,7 +64,7 @@ pub(super) async fn region_stats(
     let mut as_leader = BTreeMap::new();
     let mut empty_count = 0;
     visit(&pd, range, usize::MAX, &mut |scheduler, info| {
-        empty_count += u64::from(is_empty(scheduler.level(), &info));
+        empty_count += u64::from(info.is_empty());
         let traffic = scheduler.region_traffic(info.region.id);
         let add = |sums: &mut Sums| {
             sums.count += 1;

@@ -16,7 +16,7 @@ use super::LocalMember;
 impl LocalMember {
     /// Returns true if no scheduler member requires a fixed API mode, so that the first store to
     /// join may choose the cluster's mode. A member requires a fixed mode if it has `storage.api`
-    /// set or runs an older binary.
+    /// set.
     ///
     /// Each member reports this requirement in the hello message that opens its Raft stream. Every
     /// running member has a stream to the leader, so on the leader the result covers all running

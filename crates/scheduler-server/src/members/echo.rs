@@ -53,11 +53,7 @@ async fn probe(local: &LocalMember, id: u64, channel: Option<Channel>) -> Option
 
         let request = MemberRequest { cluster_id: local.scheduler.cluster_id().0, member_id: id };
         let started = Instant::now();
-        let response = match MembersClient::new(channel.clone()).echo(request).await {
-            // The member runs an earlier release.
-            Err(status) if status.code() == tonic::Code::Unimplemented => return Ok((id, channel)),
-            response => response?.into_inner(),
-        };
+        let response = MembersClient::new(channel.clone()).echo(request).await?.into_inner();
         let baseline_ms = response.baseline_round_trip_ms;
         let latency = response.round_trip_ms.map(|ms| Latency::from_millis(ms, baseline_ms));
         local.scheduler.report_round_trip(id, started.elapsed(), latency);

@@ -70,6 +70,7 @@ impl Members for JoiningService {
         let initial_members = self.initial_members.clone();
         Ok(Response::new(IntroduceResponse {
             first_members: initial_members,
+            binary: rpc::BINARY.to_owned(),
             ..IntroduceResponse::default()
         }))
     }

@@ -91,8 +91,6 @@ impl Readiness {
         let channel = connect(&address, &self.member.security).await?;
         match MaintenanceClient::new(channel).status(StatusRequest {}).await {
             Ok(response) => Ok(response.into_inner().raft_index),
-            // A leader that runs an older version must not block its own upgrade.
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(0),
             Err(status) => Err(status.message().to_owned()),
         }
     }

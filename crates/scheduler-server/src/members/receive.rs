@@ -116,7 +116,11 @@ impl MembersService {
             }
 
             // Record the clock first, because a vote in this batch may make this member the leader.
-            self.local_member.scheduler.report_clock(ClockSource::Member(sender.from), clock_ms);
+            if let Some(clock_ms) = clock_ms {
+                self.local_member
+                    .scheduler
+                    .report_clock(ClockSource::Member(sender.from), clock_ms);
+            }
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
                 // A member that has missed its removal campaigns on its open streams. It is never
@@ -218,6 +222,7 @@ impl Members for MembersService {
             master_key: self.keys.master_key(),
             listed_keys: self.keys.listed_keys(),
             settings: self.settings.clone(),
+            binary: rpc::BINARY.to_owned(),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))

@@ -107,7 +107,7 @@ pub(super) fn encode(
 fn has_much_txn_data(scheduler: &Scheduler, keyspace: Option<u64>) -> scheduler::Result<bool> {
     let key_mode = scheduler.key_mode()?.value;
     let ranges = match keyspace {
-        None => ClusterState { api_mode: scheduler.api_mode(), key_mode }.txn_ranges(),
+        None => ClusterState::new(scheduler.api_mode(), key_mode).txn_ranges(),
         Some(id) => {
             let prefix = [b"x", &id.to_be_bytes()[5..]].concat();
             vec![KeyRange::new(prefix.clone(), key::prefix_end(&prefix))]

@@ -13,7 +13,7 @@ use scheduler::{
     Keyspace, Now, RuleBundle, Scheduler, StoreCheck,
     etcd::{Op, Put, Txn},
 };
-use types::{Bytes, FeatureLevel};
+use types::Bytes;
 
 use crate::{
     http_api::{parse_bundle, parse_label_rule},
@@ -61,16 +61,10 @@ fn add_policy(
     id: &str,
     definition: Bytes,
 ) -> Result<(), Box<dyn Error>> {
-    // Older stores report no level, but the policy proves that the cluster had reached this one.
-    scheduler.restore_level(now, FeatureLevel::SCHEDULER_METADATA);
-
     // No response has to wait for the log, because the caller writes a snapshot.
     match kind {
         PolicyKind::PlacementRules => {
             let (id, bundle) = parse_bundle(str::from_utf8(&definition)?)?;
-            if bundle.rules.iter().any(|rule| !rule.selector.is_plain()) {
-                scheduler.restore_level(now, FeatureLevel::PLACEMENT_RULES);
-            }
             bundles.insert(id, bundle);
         }
         PolicyKind::LabelRule => {

@@ -53,7 +53,7 @@ async fn fetch(
     let head = parts.message().await.map_err(failed)?.and_then(|part| part.head);
     let found = head.and_then(|head| Some((inventory::from_head(&head)?, head.store?)));
     let Some((mut inventory, store)) = found else {
-        let message = format!("{address}: store runs an unsupported version");
+        let message = format!("{address}: the response has no inventory");
         return Err(StartError::new(Code::Unsupported, message));
     };
 
@@ -66,11 +66,6 @@ async fn fetch(
 /// Converts the status of a failed store RPC into a `StartError`.
 pub(super) fn store_error(address: &str, status: &Status) -> StartError {
     match status_to_error(status).code() {
-        Code::Unsupported => {
-            let message = format!("{address}: store runs a version that does not support recovery");
-            StartError::new(Code::Unsupported, message)
-                .with_remedy("restart the store with this version of tinykv")
-        }
         Code::SchedulerUnreachable => {
             StartError::new(Code::StoreUnreachable, format!("{address}: {}", dial::reason(status)))
         }

@@ -28,8 +28,7 @@ use scheduler_group::SchedulerHandle;
 use tls::Security;
 use tokio::sync::Notify;
 use types::{
-    Code, Inventory, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
-    sync::Mutex,
+    Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
 };
 
 use super::{
@@ -370,12 +369,11 @@ impl QuorumRecovery {
         let requests = stores.into_iter().map(|info| async move {
             let id = info.store.id;
             let address = info.store.address;
-            let corrupt = info.stats.map(|stats| stats.health.corrupt_regions).unwrap_or_default();
             let response = fetch_inventory(&address, Some(cluster), TIMEOUT, &self.security).await;
             // Check the store ID in the response, because a different store may now be listening at
             // this address.
             let response = response.and_then(|survivor| match survivor.inventory.store_id {
-                found if found == id => Ok(with_corruption(survivor.inventory, &corrupt)),
+                found if found == id => Ok(survivor.inventory),
                 found => {
                     let message = format!("{address}: expected store {id}, found store {found}");
                     Err(StartError::new(Code::StoreNotMatch, message))
@@ -471,14 +469,6 @@ impl QuorumRecovery {
         }
         stages.push_back(stage);
     }
-}
-
-/// Adds the corrupt regions from a store's heartbeat, which older stores omit from their inventory.
-fn with_corruption(mut inventory: Inventory, corrupt: &[RegionId]) -> Inventory {
-    for replica in inventory.replicas.iter_mut().filter(|it| corrupt.contains(&it.region.id)) {
-        replica.corrupt.get_or_insert_with(|| replica.region.range.clone());
-    }
-    inventory
 }
 
 /// Records a command's outcome in `stage`. `action` describes the command. A successful command is

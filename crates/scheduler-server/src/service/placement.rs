@@ -19,7 +19,7 @@ use rpc::convert;
 use scheduler::{ClockSource, Error};
 use scheduler_group::SchedulerHandle;
 use tonic::{Request, Response, Status};
-use types::{ApiMode, FeatureLevel, KeyMode, StoreId, TimeStamp, sync::Mutex};
+use types::{ApiMode, KeyMode, StoreId, TimeStamp, sync::Mutex};
 
 use super::pd::{PdService, status};
 use crate::{members::LocalMember, settings::Settings};
@@ -75,11 +75,11 @@ impl Placement for PlacementService {
         }
 
         let state = self.scheduler.run(|scheduler, now| {
-            let (key_mode, level) = match scheduler.key_mode() {
-                Ok(key_mode) => (key_mode.value, scheduler.level()),
+            let key_mode = match scheduler.key_mode() {
+                Ok(key_mode) => key_mode.value,
                 // No store has registered yet, so no write can have pinned the key mode (raw or
                 // transactional).
-                Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
+                Err(Error::NotBootstrapped) => None,
                 Err(error) => return Err(error),
             };
 
@@ -91,7 +91,7 @@ impl Placement for PlacementService {
                 cluster_id: scheduler.cluster_id().0,
                 api_mode: convert::api_mode_to_proto(api_mode).into(),
                 key_mode: convert::key_mode_to_proto(key_mode).into(),
-                feature_level: level.0,
+                feature_level: scheduler.level().0,
                 api_mode_undecided: scheduler.can_choose_api_mode(),
                 key_mode_releasing: scheduler.is_releasing_key_mode(now),
                 timestamp_offset_ms: scheduler.timestamp_offset_ms(now),
@@ -143,7 +143,9 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
         let store = StoreId(request.store_id);
-        self.scheduler.report_clock(ClockSource::Store(store), request.clock_ms);
+        if let Some(clock_ms) = request.clock_ms {
+            self.scheduler.report_clock(ClockSource::Store(store), clock_ms);
+        }
         let seen = convert::seen(&request);
         let result =
             self.scheduler.run(move |scheduler, now| scheduler.report_seen(now, store, seen)).await;
@@ -195,7 +197,9 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.check_store_cluster(StoreId(request.store_id), request.cluster_id)?;
         let store = StoreId(request.store_id);
-        self.scheduler.report_clock(ClockSource::Store(store), request.clock_ms);
+        if let Some(clock_ms) = request.clock_ms {
+            self.scheduler.report_clock(ClockSource::Store(store), clock_ms);
+        }
         let confirmed = request.standby_token;
         let mut response = self.settings.sync(store, request.report).await.map_err(status)?;
         (response.standby_token, response.standby_start_ts) =

@@ -26,15 +26,6 @@ pub(super) enum ReasonCode {
     UnknownRegions,
     StoreFailed,
     MissingFiles,
-    /// A region's only problem is that its quorum needs stores which predate the check.
-    Unsupported,
-}
-
-/// Why a store has given no evidence.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum StoreFailure {
-    TooOld,
-    Other(String),
 }
 
 impl Reason {
@@ -58,19 +49,6 @@ impl ReasonCode {
             ReasonCode::UnknownRegions => "unknown_regions",
             ReasonCode::StoreFailed => "store_failed",
             ReasonCode::MissingFiles => "missing_files",
-            ReasonCode::Unsupported => "unsupported",
-        }
-    }
-}
-
-impl StoreFailure {
-    fn text(&self) -> &str {
-        match self {
-            // The updater of chart 0.2.0 matches "too old".
-            StoreFailure::TooOld => {
-                "its version is too old for this check, so use `tinykv probe` instead"
-            }
-            StoreFailure::Other(text) => text,
         }
     }
 }
@@ -79,7 +57,8 @@ impl StoreFailure {
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     stopping: Vec<u64>,
-    failed_stores: BTreeMap<u64, StoreFailure>,
+    /// Why each of these stores has given no evidence.
+    failed_stores: BTreeMap<u64, String>,
     /// Set if a store fails after earlier pages have relied on it.
     late_failure: Option<Reason>,
     broken_links: BTreeSet<(u64, u64)>,
@@ -101,7 +80,7 @@ impl Evidence {
         &mut self,
         start: &[u8],
         page: Vec<Region>,
-        responses: Vec<(u64, Result<CheckStopResponse, StoreFailure>)>,
+        responses: Vec<(u64, Result<CheckStopResponse, String>)>,
     ) -> Vec<Reason> {
         let has_gap = page.first().is_none_or(|first| first.range.start[..] > *start)
             || page.windows(2).any(|pair| pair[0].range.end != pair[1].range.start);
@@ -111,7 +90,7 @@ impl Evidence {
         for (store, response) in responses {
             let response = response.unwrap_or_else(|problem| {
                 if !start.is_empty() && !self.stopping.contains(&store) {
-                    let text = format!("store {store}: {}", problem.text());
+                    let text = format!("store {store}: {problem}");
                     self.late_failure = Some(Reason { code: ReasonCode::StoreFailed, text });
                 }
                 self.failed_stores.insert(store, problem);
@@ -129,9 +108,8 @@ impl Evidence {
         regions.sort_by_key(|region| (region.id, std::cmp::Reverse(region.epoch)));
         regions.dedup_by_key(|region| region.id);
 
-        let mut reasons: Vec<Reason> = regions.iter().filter_map(|it| self.check(it)).collect();
-        reasons.sort_by_key(|reason| reason.code == ReasonCode::Unsupported);
-        reasons.truncate(REASONS_MAX);
+        let reasons = regions.iter().filter_map(|region| self.check(region));
+        let mut reasons: Vec<Reason> = reasons.take(REASONS_MAX).collect();
         reasons.extend(has_gap.then(Reason::gap));
         reasons.extend(self.late_failure.clone());
         reasons
@@ -147,8 +125,7 @@ impl Evidence {
         let mut live = Vec::new();
         let mut details = String::new();
         let voters = region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let mut remaining = voters.filter(|peer| !is_stopping(peer));
-        for peer in remaining.clone() {
+        for peer in voters.filter(|peer| !is_stopping(peer)) {
             let store = peer.store_id.0;
             let problem = match self.replicas.get(&(store, region.id, region.epoch)) {
                 Some(None) => {
@@ -159,7 +136,7 @@ impl Evidence {
                 None => self
                     .failed_stores
                     .get(&store)
-                    .map_or("its replica is catching up", StoreFailure::text),
+                    .map_or("its replica is catching up", String::as_str),
             };
             details += &format!("; store {store}: {problem}");
         }
@@ -180,12 +157,8 @@ impl Evidence {
             return None;
         }
 
-        let is_old =
-            |peer: &Peer| self.failed_stores.get(&peer.store_id.0) == Some(&StoreFailure::TooOld);
-        let is_unsupported = remaining.all(|peer| is_live(peer) || is_old(peer))
-            && region.has_quorum(|peer| !is_stopping(peer));
-        let code = if is_unsupported { ReasonCode::Unsupported } else { ReasonCode::RegionQuorum };
-        Some(Reason { code, text: format!("region {} would have no quorum{details}", region.id) })
+        let text = format!("region {} would have no quorum{details}", region.id);
+        Some(Reason { code: ReasonCode::RegionQuorum, text })
     }
 }
 
@@ -210,21 +183,6 @@ mod tests {
             (*store, Ok(CheckStopResponse { replicas, ..Default::default() }))
         });
         Evidence::new(vec![store]).judge(b"", vec![listed.clone()], responses.collect()).is_empty()
-    }
-
-    #[test]
-    fn old_store_hides_no_other_problem() {
-        let first_code = |page: Vec<Region>| {
-            let responses = (1..=3).map(|store| (store, Err(StoreFailure::TooOld)));
-            Evidence::new(vec![1]).judge(b"", page, responses.collect())[0].code.name()
-        };
-        let of_size = |id, size| Region { id: RegionId(id), ..region(1, &vec![Voter; size]) };
-
-        assert_eq!(first_code(vec![of_size(1, 2)]), "region_quorum", "too few voters");
-        let mut page: Vec<Region> = (1..9).map(|id| of_size(id, 3)).collect();
-        assert_eq!(first_code(page.clone()), "unsupported");
-        page.push(of_size(9, 4));
-        assert_eq!(first_code(page), "region_quorum", "store 4 has confirmed nothing");
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(super) fn rejected(rejection: Rejection) -> Status {
         | Rejection::TooManyLeases
         | Rejection::TooManyWatchers => Code::ResourceExhausted,
         Rejection::LeaseNotFound => Code::NotFound,
-        Rejection::LeaseExists | Rejection::LevelTooLow { .. } => Code::FailedPrecondition,
+        Rejection::LeaseExists => Code::FailedPrecondition,
         Rejection::NotBootstrapped => Code::Unavailable,
     };
     Status::new(code, rejection.to_string())

@@ -7,8 +7,7 @@
 //!
 //! Barriers have no owner field, so the owner's name is stored in the ID of a second barrier,
 //! called the *owner record*. An owner record has the maximum timestamp and therefore never blocks
-//! GC. This design needs no change to the scheduler's log format: older schedulers replicate and
-//! expire owner records like any other barrier.
+//! GC. It is replicated and expires like any other barrier.
 
 use std::time::Duration;
 

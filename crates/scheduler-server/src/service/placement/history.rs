@@ -77,11 +77,7 @@ impl PlacementService {
 
         let intact_since =
             self.scheduler.run(|core, _| core.intact_since(&range)).await.map_err(status)?;
-        Ok(ListDeletionsResponse {
-            deletions,
-            intact_since: intact_since.unwrap_or_default().0,
-            is_unrecorded: intact_since.is_none(),
-        })
+        Ok(ListDeletionsResponse { deletions, intact_since: intact_since.0, ..Default::default() })
     }
 }
 

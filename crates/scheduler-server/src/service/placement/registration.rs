@@ -66,7 +66,12 @@ impl PlacementService {
             let response = internal::JoinResponse {
                 must_forget_regions: joined.value == JoinOutcome::MustDiscardRegions,
                 feature_level: scheduler.level().0,
-                initial_level: scheduler.initial_level().map_or(0, |level| level.0),
+                // Stores of 0.5.0 choose the default of their locks by this level.
+                initial_level: if scheduler.keeps_locks_in_memory() {
+                    FeatureLevel::OLDEST.0
+                } else {
+                    0
+                },
                 witnessed_log_mark: scheduler.witnessed_log_mark(id),
             };
             Ok(scheduler::Response { value: response, after: joined.after })
