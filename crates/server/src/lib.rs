@@ -1,8 +1,8 @@
 //! Starts and stops a server process, which runs a scheduler, a store or both.
 //!
-//! [`Server::start`] binds the sockets first, so that a port conflict fails early. It then opens
-//! the scheduler's state and the store's engine, registers the store, and starts the services. If
-//! the scheduler is unreachable, the store waits for it.
+//! [`Server::start`] starts the schedulers and then the stores. Each first checks that no running
+//! node is too old for it, and then binds its sockets, opens its directory and starts its services.
+//! If the scheduler is unreachable, a store waits for it.
 //!
 //! [`Server::shutdown`] transfers leadership to other stores, rejects new requests and waits for
 //! those in flight. It then flushes the store and stops the scheduler last.

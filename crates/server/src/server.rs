@@ -2,6 +2,7 @@
 
 pub(crate) mod bare;
 pub mod isolated;
+mod old_peers;
 mod removal;
 
 use std::{
@@ -16,7 +17,10 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use rpc::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     monitoring::certificates,
-    net::{acceptor::Access, listen::Phase},
+    net::{
+        acceptor::Access,
+        listen::{Phase, bind_when_available},
+    },
     process::Process,
 };
 use runtime::{Backoff, real::RealClock};
@@ -96,6 +100,14 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
     }
 }
 
+/// Reports a port that is in use, which a waiting store would otherwise find only after its wait.
+async fn check_store_ports(config: &Config) -> Result<(), StartError> {
+    for addr in [&config.server.addr, &config.server.status_addr] {
+        bind_when_available(addr).await?;
+    }
+    Ok(())
+}
+
 /// Saves `node.zones`. A failure does not stop the node, whose disk may only be full.
 fn save_zones(config: &Config) {
     if let Err(error) = config::save_zones(config) {
@@ -132,7 +144,8 @@ impl Server {
     /// Fails if a port is in use, or would be open to other machines without TLS or
     /// `security.insecure`. Also fails if a setting differs from the value that the cluster was
     /// created with, or if the data directory is locked, is corrupt, has a newer format or belongs
-    /// to another node or cluster. Nothing is left running after a failure.
+    /// to another node or cluster, or if a running node is too old. Nothing is left running after a
+    /// failure.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
         Server::start_with(config, roles, ApiModeSource::Setting)
     }
@@ -177,6 +190,7 @@ impl Server {
                     Server::start_components(listener.take(), &config, roles, api_source, &access);
                 match started.await {
                     Err(error) if !roles.scheduler && waiting::is_transient(&error, has_tls) => {
+                        check_store_ports(&config).await?;
                         let start_waiting = || Waiting::start(Arc::new(RealClock::new()));
                         let waiting = waiting.get_or_insert_with(start_waiting);
                         waiting.for_scheduler(&config, &access, error).await?;
@@ -399,7 +413,10 @@ async fn start_schedulers(
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> Result<Vec<SchedulerNode>, StartError> {
+    old_peers::check_for_scheduler(config, &process.access.security).await?;
     let first = SchedulerNode::start(config, 0, process, web::mount, tasks).await?;
+    tasks.spawn(old_peers::watch(first.local().scheduler.clone(), process.clone()).boxed());
+
     let address = first.address().to_owned();
     let mut schedulers = vec![first];
     for nth in 1..config.node.schedulers {
@@ -452,17 +469,13 @@ async fn start_store(
 
     loop {
         let mut tasks = JoinSet::new();
-        let started = StoreNode::start_on(
-            &memory,
-            resources,
-            config,
-            nth,
-            process,
-            scheduler.clone(),
-            &mut tasks,
-        )
-        .await;
-        let error = match started {
+        let started = async {
+            old_peers::check_for_store(&scheduler).await?;
+            let scheduler = scheduler.clone();
+            StoreNode::start_on(&memory, resources, config, nth, process, scheduler, &mut tasks)
+                .await
+        };
+        let error = match started.await {
             Ok(store) => return Ok((store, tasks)),
             Err(error) => error,
         };

@@ -73,13 +73,10 @@ pub(crate) fn one_key(key: &'static str) -> WatchCreateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn safe_point_key_works_on_followers_below_the_feature_level() {
+async fn safe_point_key_works_on_followers() {
     let [leader, second, third] = start_three().await;
     bootstrap(&leader).await;
     let follower = channel(&third).await;
-    let rejected = put(&follower, "key", "1").await.unwrap_err();
-    assert_eq!(rejected.code(), Code::FailedPrecondition);
-    assert!(rejected.message().contains("tinykv level raise"), "{rejected}");
 
     put(&follower, SAFE_POINT, "200").await.unwrap();
     let update = pdpb::UpdateGcSafePointRequest { header: header(&leader), safe_point: 100 };

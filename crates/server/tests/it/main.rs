@@ -21,6 +21,7 @@ mod ingest;
 mod lock_waits;
 mod members;
 mod members_of_pd;
+mod old_peers;
 mod overload;
 mod pd;
 mod pd_http;

@@ -137,16 +137,15 @@ async fn unreachable_store_is_rejected_with_advertise_addr_hint() {
 async fn feature_level_can_be_read_and_raised_over_http() {
     const PATH: &str = "/pd/api/v1/feature-level";
     let scheduler = scheduler(|_| {}).await;
-    // Register the stores through PD's API, as stores from tinykv's first release do. The scheduler
-    // assumes that they support only feature level 1.
     drop(crate::placement::bootstrap_three_stores(&scheduler).await);
     let levels = get(&scheduler, PATH).await;
-    assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(8)));
-    assert_eq!(levels["stores"][0]["knows"], 1);
+    assert_eq!((&levels["level"], &levels["newest"]), (&json!(8), &json!(8)));
+    assert_eq!(levels["stores"][0]["supported_level"], 8);
+
     let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
-    let (status, why) = raise("").await;
-    assert!(status == 409 && why.contains("store 1 (127.0.0.1:20001), store 2"), "{status} {why}");
-    assert_eq!(raise("{\"level\": 1}").await.0, 200, "raising to the current level should succeed");
+    assert_eq!(raise("").await.0, 200, "raising to the current level should succeed");
+    assert_eq!(raise("{\"level\": 1}").await.0, 200);
+    assert_eq!(get(&scheduler, PATH).await["level"], 8, "the level should never decrease");
     assert_eq!(raise("{\"level\": 99}").await.0, 400);
     assert_eq!(raise("{}").await.0, 400);
 }

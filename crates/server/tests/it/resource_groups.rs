@@ -27,7 +27,6 @@ use crate::{
     etcd,
     members::url,
     members_of_pd::resign,
-    placement::bootstrap,
 };
 
 pub(crate) const PREFIX: &str = "resource_group/settings";
@@ -309,17 +308,6 @@ async fn invalid_groups_are_rejected_or_ignored() {
     }
     assert_eq!(groups.add(group("c", 1, 1)).await.unwrap_err().code(), Code::ResourceExhausted);
     groups.add(valid()).await.unwrap();
-}
-
-#[tokio::test]
-async fn only_the_default_group_works_below_the_feature_level() {
-    let server = start_scheduler(None).await;
-    bootstrap(&server).await;
-    let groups = Groups::of(&server).await;
-    let rejected = groups.add(group("a", 1, 1)).await.unwrap_err();
-    assert!(rejected.message().contains("tinykv level raise"), "{rejected}");
-    assert_eq!(groups.list().await.unwrap(), ["default"]);
-    assert!(groups.acquire("default", 1, 1.0).await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

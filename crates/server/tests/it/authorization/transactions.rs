@@ -355,7 +355,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
     for caller in ["read", "reports"] {
         for (steps, value) in DEAD {
             // client-rust resolves locks with `Cleanup`. Also query the transaction by its real
-            // primary key, which a caller may have learned from a store that runs an older version.
+            // primary key, which a caller may have guessed.
             let Txn { start_ts: start_version, primary, secondary } =
                 start_txn(&rig, ["accounts/", "orders/"], steps).await;
             let lock_info = call!(rig, caller, &secondary, Get(get(&secondary, rig.now().await)));
