@@ -338,7 +338,11 @@ async fn open_engine(
         let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), &path, &masters)?;
         // A directory that this store cannot use must stay as it is.
         locked.check(&expected)?;
-        migrate::needs_migration(&*fs, &path)?;
+        if migrate::needs_migration(&*fs, &path)? {
+            let dir = path.display();
+            tracing::warn!(%dir, "data directory has an old format, and is migrated for good");
+        }
+
         if let Err(error) = disk.prepare_start() {
             tracing::warn!(%error, "failed to release reserved disk space");
         }

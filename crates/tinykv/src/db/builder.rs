@@ -59,6 +59,9 @@ impl DbBuilder {
 
     /// Opens the database in `dir`, creating the database if it does not exist.
     ///
+    /// A database in the format of an earlier release is migrated first, which can rewrite all of
+    /// its data. An interrupted migration continues at the next open.
+    ///
     /// # Errors
     /// Returns an error if the directory is in use by another process, is corrupt, has a newer
     /// format or contains files that tinykv did not create. Also returns an error for the directory

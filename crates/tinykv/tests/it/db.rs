@@ -480,3 +480,20 @@ mod kill {
         server.stop();
     }
 }
+
+#[test]
+fn database_of_an_old_release_is_migrated() {
+    let dir = TempDir::new().unwrap();
+    let archive = std::fs::File::open("../../tests/compat/fd39366.tar.zst").unwrap();
+    tar::Archive::new(zstd::Decoder::new(archive).unwrap()).unpack(&dir).unwrap();
+    let expected = std::fs::read_to_string(dir.path().join("v1.expect")).unwrap();
+
+    // The second round opens the result of the migration.
+    for _ in 0..2 {
+        let db = Db::open(dir.path().join("v1")).unwrap();
+        assert_eq!(db.iter().unwrap().map(Result::unwrap).count(), expected.lines().count());
+        assert_eq!(db.get(b"bin\x00\xff").unwrap().unwrap(), "a\0\n\\b");
+        db.close().unwrap();
+        assert!(!dir.path().join("v1/store-1/engine/0.jnl").exists());
+    }
+}

@@ -1,10 +1,8 @@
 //! Plants violations of a version's invariants, in memory and in files with valid checksums.
 
 use super::*;
-use crate::lsm::{invariants::check_invariants, run::Slice};
 use crate::lsm::{
-    manifest::{CfManifest, Manifest},
-    table::TableRecord,
+    invariants::check_invariants, manifest::Manifest, run::Slice, table::TableRecord,
 };
 
 /// Returns an engine with two SSTs in its bottom run, and their slices.
