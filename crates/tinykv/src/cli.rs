@@ -10,6 +10,7 @@ mod cert;
 mod competition;
 mod config;
 mod confirm;
+mod connection;
 mod copy;
 pub mod course;
 mod data;
@@ -40,8 +41,6 @@ mod scheduler;
 mod shell;
 mod status;
 mod stores;
-mod term;
-mod txn_data;
 mod verify;
 mod watch;
 mod workload;
@@ -54,9 +53,6 @@ use types::parse::address;
 pub use error::{CliError, Exit};
 pub use output::Format;
 pub use process::set_memory_pressure_hook;
-/// Deprecated alias for [`set_memory_pressure_hook`].
-#[deprecated(note = "renamed to `set_memory_pressure_hook`")]
-pub use process::set_memory_pressure_hook as when_memory_is_short;
 
 /// A TiKV-compatible transactional key-value store.
 #[derive(Debug, Parser)]
@@ -190,7 +186,6 @@ enum Command {
     /// List, create or cancel region operators, such as leader transfers and splits.
     Operators(operators::OperatorsArgs),
     /// List, create, disable or archive keyspaces.
-    #[command(alias = "keyspace")]
     Keyspaces(keyspaces::KeyspacesArgs),
     /// Run one round of MVCC garbage collection, or show its status.
     Gc(gc::GcArgs),

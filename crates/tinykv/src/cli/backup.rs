@@ -32,9 +32,8 @@ use types::{ClusterId, Code, parse::ByteSize};
 
 use super::{
     CliError, Exit, Format, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{self, count},
-    term::Term,
 };
 
 use plaintext::PlaintextGuard;
@@ -57,7 +56,7 @@ pub(super) use restore::{RestoreArgs, run as restore};
          the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
          Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data \
          has no MVCC versions, so each region is captured at a different point in time. Data is \
-         stored in chunks, which backups share. JSON and plain output call them \"pieces\".\n\n\
+         stored in chunks, which backups share.\n\n\
          Rerun the command to resume an interrupted backup."
 )]
 pub(super) struct BackupArgs {
@@ -204,7 +203,7 @@ fn show_pruned(pruned: &PruneSummary, format: Format) -> String {
     if format == Format::Json {
         let summary = json!({
             "removed": pruned.backups,
-            "pieces": pruned.chunks,
+            "chunks": pruned.chunks,
             "left": pruned.remaining,
             "in_use": pruned.in_use,
         });
@@ -214,7 +213,7 @@ fn show_pruned(pruned: &PruneSummary, format: Format) -> String {
     format!(
         "removed {}{segments} and {}; {} left\n",
         count(pruned.backups.len(), "backup"),
-        count(pruned.chunks, Term::CHUNK.text(format)),
+        count(pruned.chunks, "chunk"),
         count(pruned.remaining, "backup")
     )
 }
@@ -279,9 +278,9 @@ fn show(summary: &BackupSummary, format: Format) -> String {
     match format {
         Format::Json => {
             let summary = json!({
-                "backup": name, "cluster": header.cluster.0, "timestamp": header.backup_ts.0, "continued": resumed,
-                "keys": pairs, "bytes": bytes, "pieces": chunks, "new_pieces": new_chunks,
-                "since": incremental_base, "lapsed": expired_base,
+                "backup": name, "cluster": header.cluster.0, "timestamp": header.backup_ts.0, "resumed": resumed,
+                "keys": pairs, "bytes": bytes, "chunks": chunks, "new_chunks": new_chunks,
+                "since": incremental_base, "expired_base": expired_base,
             });
             format!("{summary}\n")
         }
@@ -506,9 +505,9 @@ mod tests {
         insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 chunks new; resumed an interrupted backup");
         assert_eq!(show(&backup, Format::Plain), "20260131-081500-123\n");
         let json: serde_json::Value = serde_json::from_str(&show(&backup, Format::Json)).unwrap();
-        assert_eq!((&json["keys"], &json["continued"]), (&1204.into(), &true.into()));
+        assert_eq!((&json["keys"], &json["resumed"]), (&1204.into(), &true.into()));
         assert_eq!(
-            (&json["since"], &json["lapsed"]),
+            (&json["since"], &json["expired_base"]),
             (&"20260130-081500-123".into(), &json!(null))
         );
 

@@ -9,7 +9,7 @@ use types::Code;
 
 use super::{
     CliError, Format, Global,
-    data::block_on,
+    connection::block_on,
     gc,
     output::{Align, escape, table},
     pd::{self, Method},
@@ -68,8 +68,8 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
 /// Returns whether `name` is the barrier of a continuous backup. The scheduler remembers such a
 /// barrier after it has expired, but does not list it.
 async fn is_continuous_backup(global: &Global, name: &str) -> Result<bool, CliError> {
-    let backups: Option<health::Backups> = pd::find(global, "backups").await?;
-    Ok(backups.is_some_and(|all| all.has_barrier(name)))
+    let backups: health::Backups = pd::get(global, "backups").await?;
+    Ok(backups.has_barrier(name))
 }
 
 /// Fetches the GC barriers of the cluster and then of each keyspace, oldest first.

@@ -213,7 +213,7 @@ fn format_files(files: &[(&str, PathBuf)], format: Format) -> String {
 /// Sets the role of `name` in the roles file, replacing any previous role. Other lines are
 /// preserved.
 fn write_role(file: &Path, name: &str, role: Role, prefix: Option<&Key>) -> io::Result<()> {
-    let old = match std::fs::read_to_string(file) {
+    let old = match super::key::read_text(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             "# Maps each certificate name to its role: read, write, admin, or peer (for nodes).\n"

@@ -224,7 +224,6 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
                 columns.push(("", Align::Left));
             }
             let rows = loaded.rows().map(|(name, value, origin)| {
-                let value = config::preferred_spelling(name, value);
                 let value = if value.is_empty() { "\"\"".to_owned() } else { value };
                 let mut row = vec![name.to_owned(), value];
                 if with_origin {

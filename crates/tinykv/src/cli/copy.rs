@@ -19,7 +19,8 @@ use types::{ApiMode, Code, KeyMode, key::display, parse::ByteSize};
 use super::{
     CliError, Exit, Format, Global,
     confirm::confirm,
-    data::{Key, block_on, connect, parse_key},
+    connection::{block_on, connect},
+    data::{Key, parse_key},
     key_mode::{PinNotice, note},
     output,
 };

@@ -17,7 +17,7 @@ use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
 use types::Code;
 
-use super::{CliError, Format, Global, data::block_on, output};
+use super::{CliError, Format, Global, connection::block_on, output};
 use collect::Bundle;
 
 /// Arguments for `tinykv debug`.

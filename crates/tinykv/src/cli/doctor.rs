@@ -30,7 +30,7 @@ use server::{
 
 use super::{
     CliError, Exit, Format, Global, config,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{self, Align, Style, table},
     process::OPEN_FILES_WARN,
     status,

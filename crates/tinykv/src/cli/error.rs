@@ -63,6 +63,7 @@ impl Exit {
             | Code::KeyExists
             | Code::Deadlock
             | Code::TxnAborted
+            | Code::LockedByNewer
             | Code::KeyLocked => Exit::Conflict,
             Code::NotAvailableYet
             | Code::TlsMismatch
@@ -83,6 +84,10 @@ impl Exit {
             | Code::KeyTooLarge
             | Code::ValueTooLarge
             | Code::EntryTooLarge
+            | Code::ReadTimeout
+            | Code::ResponseTooLarge
+            | Code::ReadOnlyStandby
+            | Code::BelowSafePoint
             | Code::InvalidRequest => Exit::Usage,
             // The catalogue marks `DiskFull` as retryable, but rerunning the command fails until an
             // operator frees disk space.

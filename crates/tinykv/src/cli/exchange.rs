@@ -21,7 +21,8 @@ use types::{ApiMode, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
 use super::{
     CliError, Global,
-    data::{self, Key, ScopeArgs, block_on, parse_key},
+    connection::block_on,
+    data::{self, Key, ScopeArgs, parse_key},
     output::count,
 };
 
@@ -43,8 +44,8 @@ struct TextArgs {
     /// input.
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// File format [default: csv if the file name ends in .csv; otherwise export writes jsonl, and
-    /// import detects the format].
+    /// File format [default: csv if the file name ends in .csv, or for import in .tsv; otherwise
+    /// jsonl].
     #[arg(long, value_enum)]
     format: Option<TextFormat>,
     #[command(flatten)]
@@ -57,11 +58,12 @@ impl TextArgs {
         self.file.as_deref().filter(|file| *file != Path::new("-"))
     }
 
-    /// Returns the format selected by `--format` or by the file extension, if any.
-    fn format(&self) -> Option<TextFormat> {
-        let extension = self.file().and_then(Path::extension);
-        let is_csv = extension.is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
-        self.format.or(is_csv.then_some(TextFormat::Csv))
+    /// Returns the format that `--format` selects. Without that option, the format is CSV if the
+    /// file has one of `csv_extensions`, and JSON Lines otherwise.
+    fn format(&self, csv_extensions: &[&str]) -> TextFormat {
+        let extension = self.file().and_then(Path::extension).unwrap_or_default();
+        let is_csv = csv_extensions.iter().any(|it| extension.eq_ignore_ascii_case(it));
+        self.format.unwrap_or(if is_csv { TextFormat::Csv } else { TextFormat::Jsonl })
     }
 }
 
@@ -118,7 +120,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
             }
             None => (Box::new(io::stdout().lock()), None),
         };
-        let mut out = match text.format().unwrap_or(TextFormat::Jsonl) {
+        let mut out = match text.format(&["csv"]) {
             TextFormat::Jsonl => Sink::Jsonl(BufWriter::new(out)),
             TextFormat::Csv => Sink::Csv(Box::new(csv::Writer::new(out)?)),
         };

@@ -153,7 +153,7 @@ pub(super) fn version(global: &Global) -> Result<(), CliError> {
         }
         Format::Plain => format!("{version}\n"),
         Format::Table => {
-            let features = features().join(", ").replace("fjall", "lsm");
+            let features = features().join(", ");
             let hooks = if types::marks::HAS_TEST_HOOKS { ", test hooks" } else { "" };
             format!(
                 "tinykv {version} ({profile}, {target})\n\
@@ -166,13 +166,12 @@ pub(super) fn version(global: &Global) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the enabled Cargo features that affect users: storage engines and allocators.
+/// Returns the parts of this build that affect users: the engine, the converter and the allocator.
 fn features() -> Vec<&'static str> {
     [
-        ("fjall", cfg!(feature = "fjall")),
+        ("lsm", true),
         ("rocksdb", cfg!(feature = "rocksdb")),
         ("mimalloc", cfg!(feature = "mimalloc")),
-        ("jemalloc", cfg!(feature = "jemalloc")),
     ]
     .into_iter()
     .filter_map(|(name, enabled)| enabled.then_some(name))

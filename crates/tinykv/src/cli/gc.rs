@@ -20,7 +20,8 @@ use types::{Code, TimeStamp};
 use super::{
     CliError, Format, Global,
     confirm::confirm,
-    data::{ScopeArgs, block_on},
+    connection::block_on,
+    data::ScopeArgs,
     output::{self, count},
     pd::{self, Method},
 };

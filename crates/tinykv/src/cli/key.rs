@@ -131,9 +131,19 @@ fn create(path: &Path, contents: &[u8]) -> io::Result<()> {
 fn prepend(path: &Path, key: &MasterKeys) -> io::Result<()> {
     let path = path.canonicalize()?;
     let metadata = path.metadata()?;
-    let older = fs::read_to_string(&path)?;
-    let contents = [key.to_file().as_str(), older.trim_start_matches('\u{feff}')].concat();
+    let contents = [key.to_file().as_str(), &read_text(&path)?].concat();
     replace_file(&path, contents.as_bytes(), Access::Like(&metadata))
+}
+
+/// Reads a text file that a user may have edited.
+pub(super) fn read_text(path: &Path) -> io::Result<String> {
+    let bytes = fs::read(path)?;
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    if is_malformed {
+        let reason = "the file is not valid UTF-8 or UTF-16 text; save it as UTF-8";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+    }
+    Ok(text.into_owned())
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -12,7 +12,8 @@ use types::{ApiMode, Code, KeyMode};
 
 use super::{
     CliError, Format, Global,
-    data::{ScopeArgs, block_on, connect},
+    connection::{block_on, connect},
+    data::ScopeArgs,
     output,
 };
 
@@ -145,13 +146,9 @@ fn release_error(error: client::Error) -> CliError {
             "A release needs every store, no writers, and no GC barrier on old versions.",
             "check `tinykv status` and `tinykv barriers`, then run the command again",
         ),
-        Code::Unsupported => (
-            "The scheduler's version cannot release the key mode.",
-            "upgrade all nodes, then run `tinykv level raise`",
-        ),
         Code::InvalidRequest => (
-            "The cluster's API mode, feature level or settings rule out a release.",
-            "run `tinykv key-mode` and `tinykv level` to see the cluster's state",
+            "The cluster's API mode or settings rule out a release.",
+            "run `tinykv key-mode` to see the cluster's state",
         ),
         _ => return error.into(),
     };

@@ -11,7 +11,7 @@ use types::{ApiMode, Code, KeyspaceState};
 use super::{
     CliError, Format, Global,
     confirm::confirm,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{Align, escape, parse_assignment, table},
     pd::{self, Method},
 };

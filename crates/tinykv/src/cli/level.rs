@@ -9,7 +9,7 @@ use types::FeatureLevel;
 
 use super::{
     CliError, Format, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{Align, table},
 };
 
@@ -52,10 +52,10 @@ pub(super) fn run(global: &Global, args: LevelArgs) -> Result<(), CliError> {
 }
 
 fn show(levels: &FeatureLevels, format: Format) -> String {
-    let FeatureLevels { cluster, newest, stores } = levels;
+    let FeatureLevels { cluster, newest, stores, .. } = levels;
     match format {
         Format::Json => {
-            let store = |store: &client::StoreLevel| json!({ "id": store.id.0, "address": store.address, "knows": store.knows.0 });
+            let store = |store: &client::StoreLevel| json!({ "id": store.id.0, "address": store.address, "supported_level": store.knows.0 });
             let stores: Vec<_> = stores.iter().map(store).collect();
             format!("{}\n", json!({ "level": cluster.0, "newest": newest.0, "stores": stores }))
         }
@@ -90,13 +90,17 @@ mod tests {
     use super::*;
 
     fn levels(cluster: u32, supported: [u32; 2]) -> FeatureLevels {
-        let store = |(id, supported): (u64, u32)| StoreLevel {
-            id: StoreId(id),
-            address: format!("10.0.0.{id}:20160"),
-            knows: FeatureLevel(supported),
-        };
-        let stores = (1..).zip(supported).map(store).collect();
-        FeatureLevels { cluster: FeatureLevel(cluster), newest: FeatureLevel(2), stores }
+        let mut levels = FeatureLevels::default();
+        levels.cluster = FeatureLevel(cluster);
+        levels.newest = FeatureLevel(2);
+        for (id, supported) in (1..).zip(supported) {
+            let mut store = StoreLevel::default();
+            store.id = StoreId(id);
+            store.address = format!("10.0.0.{id}:20160");
+            store.knows = FeatureLevel(supported);
+            levels.stores.push(store);
+        }
+        levels
     }
 
     #[test]
@@ -114,6 +118,6 @@ mod tests {
         assert_eq!(show(&levels(2, [2, 2]), Format::Plain), "2\n");
         let json: serde_json::Value =
             serde_json::from_str(&show(&levels(1, [2, 1]), Format::Json)).unwrap();
-        assert_eq!((&json["level"], &json["stores"][1]["knows"]), (&1.into(), &1.into()));
+        assert_eq!((&json["level"], &json["stores"][1]["supported_level"]), (&1.into(), &1.into()));
     }
 }

@@ -10,9 +10,8 @@ use client::admin::{AdminClient, AdminError};
 use health::api::StopVerdict;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use types::Code;
 
-use super::{CliError, Exit, Format, Global, data::block_on, output, pd};
+use super::{CliError, Exit, Format, Global, connection::block_on, output, pd};
 
 /// The delay between two checks with `--wait`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,12 +81,8 @@ pub(super) fn run(global: &Global, args: &OkToStopArgs) -> Result<(), CliError> 
 }
 
 async fn check(admin: &AdminClient, path: &str) -> Result<StopVerdict, CliError> {
-    match admin.find(path).await {
-        Ok(Some(verdict)) => Ok(verdict),
-        Ok(None) => {
-            Err(CliError::new(Code::Unsupported, "the scheduler is too old for this check")
-                .with_remedy("run `tinykv probe` for every other node, and then `tinykv status`"))
-        }
+    match admin.get(path).await {
+        Ok(verdict) => Ok(verdict),
         Err(AdminError::Rejected { status: 409, message, .. })
             if let Ok(verdict) = serde_json::from_str(&message) =>
         {

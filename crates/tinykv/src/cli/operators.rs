@@ -8,11 +8,12 @@ use std::{
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use types::{ApiMode, Bytes, KeyMode, KeyRange, hex};
+use types::{ApiMode, Bytes, KeyMode, KeyRange};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, ScopeArgs, block_on, connect, parse_key},
+    connection::{block_on, connect},
+    data::{Key, ScopeArgs, parse_key},
     key_mode::note,
     pd::{self, Method},
 };
@@ -191,7 +192,7 @@ async fn request_body(
             let encode_key = |Key(key): Key| layout.region_key(&layout.request_key(key));
             let keys: Vec<Bytes> = keys.into_iter().map(encode_key).collect();
             *last_split_key = keys.iter().max().cloned();
-            let keys: Vec<String> = keys.iter().map(|key| hex::upper(key)).collect();
+            let keys: Vec<String> = keys.iter().map(|key| hex::encode_upper(key)).collect();
             json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys })
         }
         Action::Show { .. } | Action::Cancel { .. } => Value::Null,

@@ -17,7 +17,7 @@ use std::{
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
-use types::{hex, parse};
+use types::parse;
 
 pub(crate) use health::format::{bytes, count, duration, escape};
 
@@ -27,8 +27,7 @@ pub enum Format {
     /// Human-readable text and tables.
     #[default]
     Table,
-    /// One JSON object, or one object per line for lists. Later versions may add fields, but never
-    /// remove fields.
+    /// One JSON object, or one object per line for lists. Later versions may add fields.
     Json,
     /// Tab-separated columns without headings.
     Plain,
@@ -140,7 +139,7 @@ pub(crate) fn json_bytes(
 ) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_hex"), format!("0x{}", hex::lower(bytes)).into()),
+        Err(_) => object.insert(format!("{name}_hex"), format!("0x{}", hex::encode(bytes)).into()),
     };
 }
 

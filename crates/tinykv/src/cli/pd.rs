@@ -29,7 +29,12 @@ pub(super) async fn request(
     Ok(admin(global)?.request(method, &format!("/pd/api/v1/{path}")).await?)
 }
 
-/// Reads and decodes `path`, relative to `/pd/api/v1`. Returns `None` for 404 Not Found.
+/// Reads and decodes `path`, relative to `/pd/api/v1`.
+pub(super) async fn get<T: DeserializeOwned>(global: &Global, path: &str) -> Result<T, CliError> {
+    Ok(admin(global)?.get(&format!("/pd/api/v1/{path}")).await?)
+}
+
+/// Like [`get`], but returns `None` for 404 Not Found.
 pub(super) async fn find<T: DeserializeOwned>(
     global: &Global,
     path: &str,

@@ -16,7 +16,7 @@ use std::{
 
 use clap::{ArgGroup, Args, Subcommand};
 use client::Client;
-use serde_json::{Value, json};
+use serde_json::json;
 use types::{
     ApiMode, Code, KeyRange,
     replicas::{GROUP_PREFIX, group_index},
@@ -29,7 +29,7 @@ use self::{
 };
 use super::{
     CliError, Exit, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     key_mode::{PinNotice, note},
     output,
     pd::Method,
@@ -81,7 +81,7 @@ fn required_keys() -> ArgGroup {
 pub(super) fn run(global: &Global, args: PlacementArgs) -> Result<(), CliError> {
     block_on(async {
         let client = connect(global).await?;
-        check_support(&client).await?;
+        client.require_tinykv()?;
         let codec = KeyCodec::read(&client).await?;
 
         let selection = match &args.action {
@@ -104,17 +104,6 @@ pub(super) fn run(global: &Global, args: PlacementArgs) -> Result<(), CliError> 
         };
         report::print(global, &client, &selection, args.wait).await
     })
-}
-
-/// Rejects an older scheduler, which would store rules without checking that they can be met.
-async fn check_support(client: &Client) -> Result<(), CliError> {
-    let path = format!("{PROGRESS_PATH}?startKey=&endKey=00");
-    if client.admin().find::<Value>(&path).await?.is_some() {
-        return Ok(());
-    }
-    Err(CliError::new(Code::Unsupported, "the scheduler does not support `tinykv placement`")
-        .with_cause("The scheduler leader runs an older release.")
-        .with_remedy("upgrade all nodes, then run `tinykv level raise`"))
 }
 
 /// Replaces the placement of `keys`, and returns the IDs of the new groups.

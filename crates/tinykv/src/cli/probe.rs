@@ -12,7 +12,7 @@ use serde_json::json;
 use tls::Security;
 use tokio::time::{Instant, sleep};
 
-use super::{CliError, Exit, Format, Global, config, data::block_on, output};
+use super::{CliError, Exit, Format, Global, config, connection::block_on, output};
 
 /// The delay between two attempts with `--wait`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

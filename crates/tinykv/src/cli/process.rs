@@ -34,7 +34,7 @@ use runtime::{
 };
 use server::{
     Config, Ready, Roles, Server, StartError, StopCause,
-    config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured, preferred_spelling},
+    config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
     logging,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -304,7 +304,7 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     let owner = addr.to_socket_addrs().ok().and_then(|mut addrs| addrs.find_map(port_owner::owner));
     let reason = owner.map_or_else(
         || "in use by another process".to_owned(),
-        |owner| format!("in use by {owner}"),
+        |owner| format!("in use by pid {} ({})", owner.pid, owner.name),
     );
     let ephemeral_addr =
         format!("{}:0", addr.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host));
@@ -403,7 +403,7 @@ fn log_settings(loaded: &Loaded) {
     let overrides: Vec<String> = loaded
         .rows()
         .filter(|(.., origin)| *origin != Origin::Default)
-        .map(|(name, value, _)| format!("{name}={}", preferred_spelling(name, value)))
+        .map(|(name, value, _)| format!("{name}={value}"))
         .collect();
     let data = if loaded.config.is_in_memory() {
         "memory".into()

@@ -19,11 +19,11 @@ use types::{KeyMode, KeyRange, StoreId};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, ScopeArgs, block_on, parse_key},
+    connection::block_on,
+    data::{Key, ScopeArgs, parse_key},
     output::{self, Align, escape, table},
     pd::{self, Method},
     status,
-    term::Term,
 };
 
 /// Arguments for `tinykv regions`.
@@ -36,9 +36,8 @@ use super::{
          regions --check down-peer      list regions with an unresponsive replica\n  \
          tinykv regions --hot                  list the busiest regions with their traffic\n  \
          tinykv regions merge 42 43            merge two adjacent regions\n\n\
-         The STATE column shows whether the region is available for reads and writes. Plain output \
-         has \"serves\" for available and \"stands still\" for unavailable. SIZE is an estimate for \
-         one replica, includes old versions, and is rounded up to MiB."
+         The STATE column shows whether the region is available for reads and writes. SIZE is an \
+         estimate for one replica, includes old versions, and is rounded up to MiB."
 )]
 pub(super) struct RegionsArgs {
     #[command(subcommand)]
@@ -152,7 +151,7 @@ async fn sizes(global: &Global, regions: &[RegionInfo]) -> Result<BTreeMap<u64, 
 
         let start = pd::path_segment(&region.range.start);
         let path = format!("/pd/api/v1/regions/key?key={start}&limit={REGIONS_PER_PAGE}");
-        let Some(page) = admin.find::<Page>(&path).await? else { break };
+        let page: Page = admin.get(&path).await?;
         sizes.extend(page.regions.iter().map(|listed| (listed.id, listed.mib << 20)));
     }
     sizes.retain(|_, bytes| *bytes > 0);
@@ -192,8 +191,7 @@ fn show(
         reasons.map(|all| all[&info.region.id.0]["reason"].as_str().unwrap_or_default())
     };
     let row = |info: &RegionInfo| {
-        let state =
-            if is_available(info, &available) { Term::AVAILABLE } else { Term::UNAVAILABLE };
+        let state = if is_available(info, &available) { "available" } else { "unavailable" };
         let mut row = vec![
             info.region.id.to_string(),
             bound(&info.region.range.start, layout, "-∞"),
@@ -204,7 +202,7 @@ fn show(
         if format == Format::Table {
             row.push(sizes.get(&info.region.id.0).map_or("-".to_owned(), |it| output::bytes(*it)));
         }
-        row.push(state.text(format).to_owned());
+        row.push(state.to_owned());
         for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
             let [queries, bytes] =
                 ["queries", "bytes"].map(|unit| rate[unit].as_u64().unwrap_or(0));
@@ -307,17 +305,13 @@ mod tests {
             store_id: StoreId(store),
             role: PeerRole::Voter,
         };
-        RegionInfo {
-            region: Region {
-                id: RegionId(42),
-                range: KeyRange { start: start.clone(), end: end.clone() },
-                epoch: RegionEpoch { conf_ver: 3, version: 7 },
-                peers: [1, 2, 3].map(peer).into(),
-            },
-            leader: leader.map(StoreId),
-            down: Vec::new(),
-            pending: Vec::new(),
-        }
+        let region = Region {
+            id: RegionId(42),
+            range: KeyRange { start: start.clone(), end: end.clone() },
+            epoch: RegionEpoch { conf_ver: 3, version: 7 },
+            peers: [1, 2, 3].map(peer).into(),
+        };
+        RegionInfo::new(region, leader.map(StoreId))
     }
 
     #[test]

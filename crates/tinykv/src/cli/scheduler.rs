@@ -14,10 +14,9 @@ use types::{Code, parse::address::host_port_with_tls};
 
 use super::{
     CliError, Format, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{Align, table},
     pd::{self, Method},
-    term::Term,
 };
 
 /// Arguments for `tinykv scheduler`.
@@ -28,7 +27,7 @@ use super::{
          machine\n  tinykv scheduler remove 4001     remove a member that is lost or no longer \
          needed\n\n\
          The ROLE column is leader, follower or learner. A learner does not count towards the \
-         quorum. Plain output has \"leads\", \"votes\" and \"learns\" instead.\n\n\
+         quorum.\n\n\
          To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT"
 )]
 pub(super) struct SchedulerArgs {
@@ -92,11 +91,11 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             Members { members, ..Members::default() }
         } else {
             let unreachable = client.unreachable_members(&members).await;
-            let mut programs = BTreeMap::new();
+            let mut binaries = BTreeMap::new();
             for member in members.iter().filter(|member| !unreachable.contains_key(&member.id)) {
-                programs.insert(member.id, program(&client.admin(), member).await);
+                binaries.insert(member.id, binary(&client.admin(), member).await);
             }
-            Members { learners: client.learner_members().await?, unreachable, programs, members }
+            Members { unreachable, binaries, members }
         })
     })?;
 
@@ -141,15 +140,12 @@ async fn priorities(global: &Global, change: Option<(u64, i32)>) -> Result<Strin
 }
 
 /// Asks a member for the name and version of its binary.
-async fn program(admin: &AdminClient, member: &MemberInfo) -> String {
+async fn binary(admin: &AdminClient, member: &MemberInfo) -> String {
     let status = admin.get_from(address(member), "/pd/api/v1/status").await;
     let status =
         status.inspect_err(|error| tracing::debug!(%error, "cannot read a member's status"));
     let status: serde_json::Value = status.unwrap_or_default().parse().unwrap_or_default();
-    match status["git_hash"].as_str() {
-        Some("") => "before 0.2.0".to_owned(),
-        program => program.unwrap_or("unknown").to_owned(),
-    }
+    status["git_hash"].as_str().unwrap_or("unknown").to_owned()
 }
 
 fn address(member: &MemberInfo) -> &str {
@@ -169,36 +165,29 @@ fn show_leader(members: &[MemberInfo], format: Format) -> String {
 
 fn to_json(member: &MemberInfo) -> serde_json::Value {
     let address = address(member);
-    json!({ "id": member.id, "name": member.name, "address": address, "leads": member.is_leader })
+    json!({ "id": member.id, "name": member.name, "address": address, "leader": member.is_leader })
 }
 
-/// The scheduler members, with their voting status and reachability.
+/// The scheduler members, with their reachability and binaries.
 #[derive(Debug, Default)]
 struct Members {
     members: Vec<MemberInfo>,
-    /// The IDs of the members that do not vote.
-    learners: Vec<u64>,
     /// The connection error for each member that this machine cannot reach, by member ID.
     unreachable: BTreeMap<u64, String>,
     /// The binary of each reachable member, by member ID.
-    programs: BTreeMap<u64, String>,
+    binaries: BTreeMap<u64, String>,
 }
 
 impl Members {
-    fn is_voter(&self, member: &MemberInfo) -> bool {
-        !self.learners.contains(&member.id)
-    }
-
-    fn role(&self, member: &MemberInfo, format: Format) -> String {
-        let role = match (member.is_leader, self.is_voter(member)) {
-            (true, _) => Term::LEADER,
-            (false, true) => Term::FOLLOWER,
-            (false, false) => Term::LEARNER,
+    fn role(&self, member: &MemberInfo) -> String {
+        let role = match (member.is_leader, member.is_learner) {
+            (true, _) => "leader",
+            (false, false) => "follower",
+            (false, true) => "learner",
         };
-        let role = role.text(format);
 
         match self.unreachable.get(&member.id) {
-            Some(reason) => format!("{role}, {}: {reason}", Term::MEMBER_UNREACHABLE.text(format)),
+            Some(reason) => format!("{role}, unreachable: {reason}"),
             None => role.to_owned(),
         }
     }
@@ -206,16 +195,16 @@ impl Members {
     fn show(&self, format: Format) -> String {
         let row = |member: &MemberInfo| {
             let id = member.id.to_string();
-            vec![id, member.name.clone(), address(member).to_owned(), self.role(member, format)]
+            vec![id, member.name.clone(), address(member).to_owned(), self.role(member)]
         };
 
         match format {
             Format::Json => {
                 let member_json = |member: &MemberInfo| {
                     let mut object = to_json(member);
-                    object["votes"] = self.is_voter(member).into();
-                    object["answers"] = (!self.unreachable.contains_key(&member.id)).into();
-                    object["program"] = json!(self.programs.get(&member.id));
+                    object["voter"] = (!member.is_learner).into();
+                    object["reachable"] = (!self.unreachable.contains_key(&member.id)).into();
+                    object["binary"] = json!(self.binaries.get(&member.id));
                     object
                 };
                 let members: Vec<_> = self.members.iter().map(member_json).collect();
@@ -234,7 +223,7 @@ impl Members {
                 ];
                 let rows = self.members.iter().map(|member| {
                     let mut row = row(member);
-                    row.push(self.programs.get(&member.id).map_or("-", String::as_str).to_owned());
+                    row.push(self.binaries.get(&member.id).map_or("-", String::as_str).to_owned());
                     row
                 });
                 table(&columns, rows)
@@ -249,37 +238,38 @@ mod tests {
 
     #[test]
     fn lists_members_with_roles() {
-        let member = |id: u64, is_leader| MemberInfo {
-            name: format!("tinykv-{id}"),
-            id,
-            client_urls: vec![format!("http://10.0.0.{id}:2379")],
-            is_leader,
+        let member = |id: u64| {
+            let mut member = MemberInfo::default();
+            member.name = format!("tinykv-{id}");
+            member.id = id;
+            member.client_urls = vec![format!("http://10.0.0.{id}:2379")];
+            member.is_leader = id == 2;
+            member.is_learner = id == 3;
+            member
         };
         let refused = "Connection refused".to_owned();
         let listed = Members {
-            members: vec![member(1, false), member(2, true), member(3, false)],
-            learners: vec![3],
+            members: vec![member(1), member(2), member(3)],
             unreachable: BTreeMap::from([(1, refused)]),
-            programs: BTreeMap::from([(2, "tinykv-0.2.0".into()), (3, "before 0.2.0".into())]),
+            binaries: BTreeMap::from([(2, "tinykv-0.5.0".into()), (3, "tinykv-0.6.0".into())]),
         };
         insta::assert_snapshot!(listed.show(Format::Table), @r"
         MEMBER  NAME      ADDRESS        ROLE                                       VERSION
         1       tinykv-1  10.0.0.1:2379  follower, unreachable: Connection refused  -
-        2       tinykv-2  10.0.0.2:2379  leader                                     tinykv-0.2.0
-        3       tinykv-3  10.0.0.3:2379  learner                                    before 0.2.0
+        2       tinykv-2  10.0.0.2:2379  leader                                     tinykv-0.5.0
+        3       tinykv-3  10.0.0.3:2379  learner                                    tinykv-0.6.0
         ");
 
-        // Plain and JSON output keep their released words.
         assert_eq!(
             listed.show(Format::Plain),
-            "1\ttinykv-1\t10.0.0.1:2379\tvotes, but does not answer: Connection refused\n\
-             2\ttinykv-2\t10.0.0.2:2379\tleads\n\
-             3\ttinykv-3\t10.0.0.3:2379\tlearns\n"
+            "1\ttinykv-1\t10.0.0.1:2379\tfollower, unreachable: Connection refused\n\
+             2\ttinykv-2\t10.0.0.2:2379\tleader\n\
+             3\ttinykv-3\t10.0.0.3:2379\tlearner\n"
         );
         let json: serde_json::Value = serde_json::from_str(&listed.show(Format::Json)).unwrap();
         let first = json!({
             "id": 1, "name": "tinykv-1", "address": "10.0.0.1:2379",
-            "leads": false, "votes": true, "answers": false, "program": null,
+            "leader": false, "voter": true, "reachable": false, "binary": null,
         });
         assert_eq!(json["members"][0], first);
 

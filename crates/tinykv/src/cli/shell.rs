@@ -26,6 +26,7 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use client::{Client, Transaction, TxnClient};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use runtime::{Clock, real::RealClock};
 use rustyline::{
     Config, Context, Editor, Helper, completion::Completer, error::ReadlineError,
@@ -36,12 +37,13 @@ use types::{Code, KeyMode};
 use self::parse::{Command, TxnKind};
 use super::{
     CliError, Exit, Format, Global,
+    connection::run_on,
     data::{self, Op, ScopeArgs},
     key_hints::unsupported_on_tikv,
     key_mode::PinNotice,
     output::{self, count, escape},
     regions::{region_json, region_text},
-    status, txn_data,
+    status,
 };
 
 /// The default limit of a scan whose output goes to a terminal.
@@ -63,7 +65,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     // Use a worker thread, so that connections stay alive while the main thread waits for input.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let (client, mode, pin_notice) = data::run_on(&runtime, async {
+    let (client, mode, pin_notice) = run_on(&runtime, async {
         let client = args.scope.connect(global).await?;
         let mode = args.scope.mode(&client).await?;
         let pin_notice = PinNotice::for_scope(&client, &args.scope).await?;
@@ -88,7 +90,9 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     let result = if is_interactive {
         repl.run_interactive()
     } else {
-        repl.run_script(io::stdin().lock(), args.keep_going)
+        let script =
+            DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(io::stdin());
+        repl.run_script(io::BufReader::new(script), args.keep_going)
     };
 
     let has_lost_writes = repl.txn.take().is_some_and(|open| open.has_writes);
@@ -203,16 +207,15 @@ impl Repl {
         let mut is_output_closed = false;
         for (number, line) in (1..).zip(script.lines()) {
             let line = line?;
-            let line = line.trim_start_matches('\u{feff}');
             let at = format!("line {number}");
-            if is_output_closed && !matches!(parse::parse(line), Ok(None | Some(Command::Quit))) {
+            if is_output_closed && !matches!(parse::parse(&line), Ok(None | Some(Command::Quit))) {
                 return Err(CliError::new(Code::DiskIo, "the rest of the script did not run")
                     .with_cause("The reader of standard output has closed the pipe.")
                     .with_remedy("read all output, or redirect it to a file")
                     .at(&at));
             }
 
-            let error = match self.execute(line) {
+            let error = match self.execute(&line) {
                 Ok(Next::Line) => continue,
                 Ok(Next::Quit) => break,
                 Err(error) if error.exit() == Exit::Ok => {
@@ -223,12 +226,12 @@ impl Repl {
             };
 
             // After a failed `begin`, each of the following writes would commit by itself.
-            let has_no_txn = self.txn.is_none() && parse::is_begin(line);
+            let has_no_txn = self.txn.is_none() && parse::is_begin(&line);
             if !keep_going || has_no_txn || error.exit() == Exit::Interrupted {
                 return Err(error);
             }
             if let Some(open) = &mut self.txn
-                && parse::is_write(line)
+                && parse::is_write(&line)
             {
                 open.failed_line.get_or_insert(number);
             }
@@ -273,9 +276,7 @@ impl Repl {
                 let status = self.wait(status::gather(&self.global, &self.client))?;
                 let text = match format {
                     Format::Json => status.to_json(),
-                    Format::Table | Format::Plain => {
-                        status.to_text(format, self.global.color.stdout())
-                    }
+                    Format::Table | Format::Plain => status.to_text(self.global.color.stdout()),
                 };
                 io::stdout().lock().write_all(text.as_bytes())?;
             }
@@ -339,7 +340,7 @@ impl Repl {
         }
 
         let txn = self.take_txn("commit")?;
-        let commit_ts = self.wait(async { Ok(txn_data::commit(txn, &self.txns).await?) });
+        let commit_ts = self.wait(async { Ok(data::txn::commit(txn, &self.txns).await?) });
         self.follow_pin()?;
         let commit_ts = commit_ts?;
 
@@ -376,12 +377,12 @@ impl Repl {
 
         let Repl { client, scope, mode, txn, runtime, .. } = self;
         let result = match txn {
-            Some(open) => data::run_on(runtime, async {
-                let result = txn_data::perform(op, &mut open.txn, format, &mut out).await;
+            Some(open) => run_on(runtime, async {
+                let result = data::txn::perform(op, &mut open.txn, format, &mut out).await;
                 open.has_writes |= op.is_write() && result.is_ok();
                 scope.hints(client, KeyMode::Txn).explain(op, result).await
             }),
-            None => data::run_on(runtime, scope.autocommit(client, *mode, op, format, &mut out)),
+            None => run_on(runtime, scope.autocommit(client, *mode, op, format, &mut out)),
         };
         if op.is_write() {
             self.follow_pin()?;
@@ -402,7 +403,7 @@ impl Repl {
     /// Switches to the key mode that a write has just pinned, because the other mode now fails.
     fn follow_pin(&mut self) -> Result<(), CliError> {
         let check = async { Ok(self.pin_notice.check(&self.global, &self.client).await) };
-        if let Some(mode) = data::run_on(&self.runtime, check)? {
+        if let Some(mode) = run_on(&self.runtime, check)? {
             self.mode = mode;
         }
         Ok(())
@@ -425,7 +426,7 @@ impl Repl {
     }
 
     fn wait<T>(&self, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-        data::run_on(&self.runtime, work)
+        run_on(&self.runtime, work)
     }
 
     /// Prints an informational message to stderr.

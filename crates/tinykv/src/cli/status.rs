@@ -23,9 +23,8 @@ use types::KeyMode;
 
 use super::{
     CliError, Exit, Format, Global, barriers,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{self, Align, Style, count, table},
-    term::Term,
 };
 
 /// Arguments for `tinykv status`.
@@ -45,17 +44,13 @@ use super::{
         down              no heartbeat for longer than schedule.max-store-down-time\n  \
         decommissioning   its replicas are moving to other stores (PD's Offline state)\n  \
         tombstone         removed permanently\n\n\
-        JSON and plain output have \"unreached\" for unreachable, \"silent\" for disconnected, \
-        \"leaving\" for decommissioning and \"gone\" for tombstone. They have \"up\" for the \
-        states from hung to evicted, which JSON lists in \"faults\".\n\n\
          Lines that start with ! are problems, each with a remedy. Lines that start with · are \
          notes.\n\n\
          Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
          responds.")]
 pub(super) struct StatusArgs {}
 
-/// The cluster status. The struct is serialized as JSON output, so fields may be added but not
-/// renamed or removed.
+/// The cluster status. Its fields are those of the JSON output.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Status {
     cluster_id: u64,
@@ -99,7 +94,7 @@ struct Member {
 
 impl Member {
     fn new(member: &MemberInfo) -> Member {
-        let MemberInfo { name, id, client_urls, is_leader } = member.clone();
+        let MemberInfo { name, id, client_urls, is_leader, .. } = member.clone();
         Member { id, name, client_urls, leader: is_leader }
     }
 }
@@ -108,11 +103,11 @@ impl Member {
 struct Store {
     id: u64,
     address: String,
-    state: Term,
+    state: &'static str,
     /// The TiKV version that the store is compatible with.
     version: String,
     /// The name and version of the store's binary, e.g. `tinykv-0.1.0`.
-    program: String,
+    binary: String,
     regions: usize,
     leaders: usize,
     capacity: u64,
@@ -140,9 +135,9 @@ impl Store {
         Store {
             id: info.id.0,
             address: info.address.clone(),
-            state: Term::from(health.condition),
+            state: health.condition.name(),
             version: info.version.clone(),
-            program: snapshot.binaries.get(&info.id).cloned().unwrap_or_default(),
+            binary: info.binary.clone(),
             regions: health.replicas,
             leaders: health.leaders,
             capacity: stats.capacity,
@@ -164,7 +159,7 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
     let status = Status::new(&snapshot);
     let text = match global.output {
         Format::Json => status.to_json(),
-        Format::Table => status.to_text(Format::Table, global.color.stdout()),
+        Format::Table => status.to_text(global.color.stdout()),
         Format::Plain => status.to_plain(),
     };
     io::stdout().lock().write_all(text.as_bytes())?;
@@ -224,9 +219,8 @@ impl Status {
     }
 
     /// Formats the status as a summary line, the store table, the GC barriers, and any problems and
-    /// notes. `format` selects the words for store states, because the shell also prints this
-    /// layout as its plain output.
-    pub(super) fn to_text(&self, format: Format, style: Style) -> String {
+    /// notes.
+    pub(super) fn to_text(&self, style: Style) -> String {
         let health = match (self.problems.len(), self.regions.unavailable) {
             (0, _) => style.good("healthy"),
             (problems, 0) => {
@@ -247,7 +241,7 @@ impl Status {
         );
 
         if !self.stores.is_empty() {
-            out.push_str(&self.stores_table(format));
+            out.push_str(&self.stores_table());
         }
         out.push_str(&barriers::show(&self.gc_barriers, Format::Table));
 
@@ -267,7 +261,7 @@ impl Status {
     /// Formats only the store list, for `tinykv stores`.
     pub(super) fn stores_as(&self, format: Format) -> String {
         match format {
-            Format::Table => self.stores_table(format),
+            Format::Table => self.stores_table(),
             Format::Plain => self.to_plain(),
             Format::Json => {
                 let line = |store| {
@@ -278,7 +272,7 @@ impl Status {
         }
     }
 
-    fn stores_table(&self, format: Format) -> String {
+    fn stores_table(&self) -> String {
         let has_memory = self.stores.iter().any(|store| store.memory_total > 0);
         let mut columns = vec![
             ("STORE", Align::Left),
@@ -302,7 +296,7 @@ impl Status {
             let mut row = vec![
                 store.id.to_string(),
                 store.address.clone(),
-                store.state.text(format).to_owned(),
+                store.state.to_owned(),
                 store.regions.to_string(),
                 store.leaders.to_string(),
                 match store.capacity {
@@ -314,7 +308,7 @@ impl Status {
                     }
                 },
                 if store.capacity == 0 { String::new() } else { output::bytes(store.available) },
-                if store.program.is_empty() { &store.version } else { &store.program }.clone(),
+                if store.binary.is_empty() { &store.version } else { &store.binary }.clone(),
             ];
             if has_memory {
                 let percent = match store.memory_total {
@@ -340,10 +334,9 @@ impl Status {
     /// Formats one tab-separated line per store, with sizes in bytes.
     fn to_plain(&self) -> String {
         let line = |s: &Store| {
-            let state = s.state.text(Format::Plain);
             format!(
-                "{}\t{}\t{state}\t{}\t{}\t{}\t{}\t{}\n",
-                s.id, s.address, s.regions, s.leaders, s.used, s.capacity, s.version
+                "{}\t{}\t{}\t{}\t{}\t{}\t{}\t{}\n",
+                s.id, s.address, s.state, s.regions, s.leaders, s.used, s.capacity, s.version
             )
         };
         self.stores.iter().map(line).collect()
@@ -371,23 +364,20 @@ mod tests {
     const NOW: u64 = 1_763_800_000_000;
 
     fn store(id: u64, heartbeat_age_secs: u64) -> (StoreInfo, StoreStats) {
-        let info = StoreInfo {
-            id: StoreId(id),
-            address: format!("10.0.0.{id}:20160"),
-            status_address: String::new(),
-            version: "8.5.0".to_owned(),
-            state: StoreState::Up,
-            last_heartbeat_ms: NOW - heartbeat_age_secs * 1000,
-            labels: BTreeMap::new(),
-        };
-        let stats = StoreStats {
-            capacity: 80 << 30,
-            available: 70 << 30,
-            used: 1_288_490_189,
-            memory_total: 1 << 30,
-            memory_used: 333_000_000,
-            is_busy: false,
-        };
+        let mut info = StoreInfo::default();
+        info.id = StoreId(id);
+        info.address = format!("10.0.0.{id}:20160");
+        info.version = "8.5.0".to_owned();
+        info.binary = "tinykv-0.1.0".to_owned();
+        info.state = StoreState::Up;
+        info.last_heartbeat_ms = NOW - heartbeat_age_secs * 1000;
+
+        let mut stats = StoreStats::default();
+        stats.capacity = 80 << 30;
+        stats.available = 70 << 30;
+        stats.used = 1_288_490_189;
+        stats.memory_total = 1 << 30;
+        stats.memory_used = 333_000_000;
         (info, stats)
     }
 
@@ -397,42 +387,38 @@ mod tests {
             store_id: StoreId(store),
             role: PeerRole::Voter,
         };
-        RegionInfo {
-            region: Region {
-                id: RegionId(id),
-                range: KeyRange::all(),
-                epoch: RegionEpoch::FIRST,
-                peers: [1, 2, 3].map(peer).into(),
-            },
-            leader: leader.map(StoreId),
-            down: down.iter().copied().map(peer).collect(),
-            pending: Vec::new(),
-        }
+        let region = Region {
+            id: RegionId(id),
+            range: KeyRange::all(),
+            epoch: RegionEpoch::FIRST,
+            peers: [1, 2, 3].map(peer).into(),
+        };
+        let mut info = RegionInfo::new(region, leader.map(StoreId));
+        info.down = down.iter().copied().map(peer).collect();
+        info
     }
 
     fn make_snapshot(
         stores: Vec<(StoreInfo, StoreStats)>,
         regions: &[RegionInfo],
     ) -> ClusterSnapshot {
-        let member = MemberInfo {
-            name: "scheduler-1".to_owned(),
-            id: 5,
-            client_urls: vec!["http://10.0.0.1:2379".to_owned()],
-            is_leader: true,
-        };
-        let state = ClusterState { api_mode: ApiMode::V1, key_mode: Some(KeyMode::Raw) };
+        let mut member = MemberInfo::default();
+        member.name = "scheduler-1".to_owned();
+        member.id = 5;
+        member.client_urls = vec!["http://10.0.0.1:2379".to_owned()];
+        member.is_leader = true;
+
+        let state = ClusterState::new(ApiMode::V1, Some(KeyMode::Raw));
         ClusterSnapshot {
             cluster_id: 7_312_099,
             state,
             members: vec![member],
-            learners: Vec::new(),
             unreachable_members: BTreeMap::new(),
             tso_available: true,
             now_ms: NOW,
             replicas: 3,
             replica_overrides: types::ReplicaOverrides::default(),
             levels: None,
-            binaries: stores.iter().map(|(store, _)| (store.id, "tinykv-0.1.0".into())).collect(),
             stores,
             unreachable_stores: BTreeMap::new(),
             removal_blockers: Vec::new(),
@@ -443,7 +429,7 @@ mod tests {
             gc: Ok(GcState::default()),
             has_much_txn_data: false,
             tls: Reports::default(),
-            faults: health::Faults { problems: Some(Vec::new()), ..Default::default() },
+            faults: health::Faults::default(),
             backups: health::Backups::default(),
             unread_routes: Vec::new(),
         }
@@ -494,8 +480,7 @@ mod tests {
 
     fn snapshot_with_faults(faults: serde_json::Value) -> ClusterSnapshot {
         let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
-        let mut faults: health::Faults = serde_json::from_value(faults).unwrap();
-        faults.problems.get_or_insert_default();
+        let faults: health::Faults = serde_json::from_value(faults).unwrap();
         ClusterSnapshot { faults, ..make_snapshot(stores, &[region(7, Some(1), &[])]) }
     }
 
@@ -519,10 +504,9 @@ mod tests {
             } } });
             let status = Status::new(&snapshot_with_faults(faults));
 
-            let text = status.to_text(Format::Table, Style::Plain);
+            let text = status.to_text(Style::Plain);
             assert!(text.contains(finding), "{text}");
-            assert_eq!(status.stores[1].state.text(Format::Table), state);
-            assert_eq!(status.stores[1].state.text(Format::Json), "up");
+            assert_eq!(status.stores[1].state, state);
             assert_eq!(status.stores[1].faults, [fault]);
         }
     }
@@ -555,9 +539,14 @@ mod tests {
             let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
             let mut snapshot = make_snapshot(stores, &[region(2, Some(1), &[])]);
             let leader = snapshot.members[0].clone();
-            let member = |id| MemberInfo { id, is_leader: id == 1, ..leader.clone() };
+            let member = |id| {
+                let mut member = leader.clone();
+                member.id = id;
+                member.is_leader = id == 1;
+                member.is_learner = learners.contains(&id);
+                member
+            };
             snapshot.members = (1..=members).map(member).collect();
-            snapshot.learners = learners.to_vec();
             let status = Status::new(&snapshot);
             assert!(status.healthy);
             status.notes.join("\n")
@@ -574,7 +563,7 @@ mod tests {
     fn healthy_cluster_prints_summary_and_table() {
         let regions: Vec<_> = (1..=42).map(|id| region(id, Some(id % 3 + 1), &[])).collect();
         let status = status(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
         cluster 7312099 · 3 stores · 42 regions · healthy
         STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
         1      10.0.0.1:20160  up          42       14  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
@@ -609,7 +598,7 @@ mod tests {
         full.1.available = 1 << 30;
         let regions = [region(1, None, &[2]), region(2, Some(1), &[2]), region(3, Some(1), &[])];
         let status = status(vec![store(1, 3), store(2, 41), full], &regions);
-        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
         cluster 7312099 · 3 stores · 3 regions · 1 region unavailable · 4 problems
         STORE  ADDRESS         STATE         REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
         1      10.0.0.1:20160  up                  3        2  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
@@ -640,7 +629,7 @@ mod tests {
         let status = Status::new(&snapshot);
         assert!(!status.healthy);
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
-        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
         cluster 7312099 · 3 stores · 2 regions · 2 regions unavailable · 4 problems
         STORE  ADDRESS         STATE        REGIONS  LEADERS  USED / DISK             FREE  MEM   VERSION
         1      10.0.0.1:20160  up                 2        1  1.2 GiB / 80.0 GiB  70.0 GiB  31 %  tinykv-0.1.0
@@ -673,9 +662,7 @@ mod tests {
         let regions = [region(1, Some(1), &[3])];
         let status = status(vec![store(1, 3), store(2, 5), store(3, 50)], &regions);
         assert_eq!((status.healthy, status.regions.unavailable), (false, 0));
-        assert!(
-            status.to_text(Format::Table, Style::Plain).contains("all keys available · 2 problems")
-        );
+        assert!(status.to_text(Style::Plain).contains("all keys available · 2 problems"));
     }
 
     #[test]
@@ -702,7 +689,7 @@ mod tests {
         let mut partial = region(1, Some(3), &[]);
         partial.region.range = KeyRange::new("b", "d");
         let mut snapshot = make_snapshot(stores, &[partial]);
-        snapshot.binaries.insert(StoreId(2), "tinykv-0.2.0".to_owned());
+        snapshot.stores[1].0.binary = "tinykv-0.2.0".to_owned();
         let status = Status::new(&snapshot);
         assert_eq!(
             status.notes,
@@ -715,8 +702,9 @@ mod tests {
     #[test]
     fn reports_regions_that_depend_on_one_machine() {
         let on_first_machine = |id: u64| {
-            let (info, stats) = store(id, 0);
-            (StoreInfo { address: format!("10.0.0.1:{id}"), ..info }, stats)
+            let (mut info, stats) = store(id, 0);
+            info.address = format!("10.0.0.1:{id}");
+            (info, stats)
         };
         let regions = [region(1, Some(1), &[])];
 
@@ -750,7 +738,7 @@ mod tests {
         fresh.1 = StoreStats::default();
         let status = status(vec![fresh], &[only]);
         assert!(status.healthy);
-        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
         cluster 7312099 · 1 store · 1 region · healthy
         STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK  FREE  VERSION
         1      10.0.0.1:20160  up           1        1                     tinykv-0.1.0
@@ -762,13 +750,16 @@ mod tests {
         let state = |heartbeat_age_secs, down_after_secs| {
             let mut snapshot = make_snapshot(vec![store(1, heartbeat_age_secs)], &[]);
             snapshot.max_store_down_time = Some(Duration::from_secs(down_after_secs));
-            Status::new(&snapshot).stores[0].state.text(Format::Json)
+            Status::new(&snapshot).stores[0].state
         };
-        assert_eq!([state(59, 60), state(61, 60), state(3600, 7200)], ["silent", "down", "silent"]);
+        assert_eq!(
+            [state(59, 60), state(61, 60), state(3600, 7200)],
+            ["disconnected", "down", "disconnected"]
+        );
     }
 
     #[test]
-    fn json_and_plain_output_keep_the_released_store_states() {
+    fn all_formats_name_store_states_alike() {
         let mut stores = vec![store(1, 0), store(2, 40), store(3, 0), store(4, 0)];
         stores[2].0.state = StoreState::Offline;
         stores[3].0.state = StoreState::Tombstone;
@@ -780,14 +771,11 @@ mod tests {
             rows.map(|row| row.split_whitespace().nth(2).unwrap().to_owned()).collect()
         };
 
-        let standard = ["unreachable", "disconnected", "decommissioning", "tombstone"];
-        assert_eq!(states(status.stores_as(Format::Table)), standard);
-
-        let released = ["unreached", "silent", "leaving", "gone"];
-        assert_eq!(states(status.stores_as(Format::Plain)), released);
-        assert_eq!(states(status.to_text(Format::Plain, Style::Plain)), released);
+        let expected = ["unreachable", "disconnected", "decommissioning", "tombstone"];
+        assert_eq!(states(status.stores_as(Format::Table)), expected);
+        assert_eq!(states(status.stores_as(Format::Plain)), expected);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
-        for (index, state) in released.into_iter().enumerate() {
+        for (index, state) in expected.into_iter().enumerate() {
             assert_eq!(json["stores"][index]["state"], state);
         }
     }
@@ -829,7 +817,7 @@ mod tests {
 
         let status = Status::new(&snapshot);
         assert!(status.healthy);
-        let text = status.to_text(Format::Table, Style::Plain);
+        let text = status.to_text(Style::Plain);
         insta::assert_snapshot!(text[text.find("GC BARRIER").unwrap()..], @r"
         GC BARRIER       SAFE POINT          AGE      EXPIRES IN
         cdc              462133657600000000  10d 10h  never
@@ -879,7 +867,7 @@ mod tests {
     #[test]
     fn json_status_is_a_single_object() {
         let status = status(vec![store(1, 4000)], &[region(1, Some(1), &[])]);
-        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a quorum, and with no replica left: start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 live replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null,"remedies":["start the store, or check its log and the network","start the stores that are down; a region with a majority of its replicas elects a leader within seconds","start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run `tinykv recover regions --without-store 1,2,3`","start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress"]}"#);
+        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","binary":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a quorum, and with no replica left: start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 live replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null,"remedies":["start the store, or check its log and the network","start the stores that are down; a region with a majority of its replicas elects a leader within seconds","start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run `tinykv recover regions --without-store 1,2,3`","start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress"]}"#);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         assert_eq!(json["stores"][0]["state"], "down");
         assert_eq!(json["regions"]["count"], 1);
@@ -892,7 +880,6 @@ mod tests {
             "problems": [
                 { "kind": "leaderless", "store": 1, "region_count": 1, "regions": [7] },
                 { "kind": "from_a_later_release", "store": 2 },
-                { "kind": "no_prober", "store": 3 },
             ],
         }));
         snapshot.regions[0].pending = vec![snapshot.regions[0].region.peers[2]];
@@ -904,7 +891,7 @@ mod tests {
             "store 2: from_a_later_release",
         ];
         assert_eq!(status.problems, expected);
-        assert_eq!((status.regions.unavailable, status.notes.len()), (1, 1));
+        assert_eq!((status.regions.unavailable, status.notes.len()), (1, 0));
     }
 
     #[test]
@@ -916,7 +903,7 @@ mod tests {
             snapshot.unread_routes.push(route);
 
             let status = Status::new(&snapshot);
-            let text = status.to_text(Format::Table, Style::Plain);
+            let text = status.to_text(Style::Plain);
             assert!(text.contains("cannot read the faults: no"), "{text}");
             assert!(!status.healthy);
         }

@@ -8,13 +8,12 @@ use std::{
 use clap::{Args, Subcommand};
 use client::admin::AdminError;
 use health::Faults;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
-use types::Code;
 
 use super::{
     CliError, Exit, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output::{parse_assignment, parse_duration, warn},
     pd::{self, Method},
     status,
@@ -150,15 +149,6 @@ async fn remove(global: &Global, stores: &[u64], is_forced: bool) -> Result<(), 
     change(global, Method::Delete, &format!("store/{}?force={is_forced}{with}", stores[0]), "")
         .await?;
 
-    // A scheduler before 0.5.0 ignores `with`.
-    for store in &stores[1..] {
-        let path = format!("store/{store}");
-        let known: Option<Value> = pd::find(global, &path).await?;
-        if known.is_none_or(|known| known["store"]["node_state_name"] == "Serving") {
-            change(global, Method::Delete, &format!("{path}?force={is_forced}"), "").await?;
-        }
-    }
-
     for store in stores.iter().filter(|_| !global.quiet) {
         let hint = "run `tinykv status` to follow the progress";
         writeln!(io::stderr(), "decommissioning store {store}; {hint}")?;
@@ -174,17 +164,10 @@ async fn wait(global: &Global, limit: Option<Duration>) -> Result<(), CliError> 
 
     loop {
         let state =
-            match admin.find::<Faults>("/pd/api/v1/faults").await {
-                Ok(Some(Faults { is_settled: Some(true), .. })) => return Ok(()),
-                Ok(Some(Faults { is_settled: Some(false), rebalancing, .. })) => rebalancing
+            match admin.get::<Faults>("/pd/api/v1/faults").await {
+                Ok(Faults { is_settled: Some(true), .. }) => return Ok(()),
+                Ok(Faults { rebalancing, .. }) => rebalancing
                     .map_or("the scheduler is looking for data to move".into(), |it| it.describe()),
-                Ok(_) => {
-                    let error =
-                        CliError::new(Code::Unsupported, "the scheduler is too old to wait for");
-                    return Err(
-                        error.with_remedy("upgrade the schedulers, or watch `tinykv operators`")
-                    );
-                }
                 // The scheduler may fail over during a long wait.
                 Err(
                     error @ (AdminError::Failed(_) | AdminError::Rejected { status: 500.., .. }),

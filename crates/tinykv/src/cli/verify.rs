@@ -11,12 +11,12 @@ use clap::Args;
 use client::{Client, shell::verify::Verifier};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
-use types::{Code, FeatureLevel, KeyRange, RegionId, parse::ByteSize};
+use types::{KeyRange, RegionId, parse::ByteSize};
 
 use self::report::Report;
 use super::{
     CliError, Exit, Format, Global,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     output,
 };
 
@@ -75,7 +75,7 @@ pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
 
 async fn verify(global: &Global, args: &VerifyArgs, report: &mut Report) -> Result<(), CliError> {
     let client = connect(global).await?;
-    check_level(&client).await?;
+    client.require_tinykv()?;
 
     let verifier = Verifier::new(client.clone(), args.rate.0);
     let mut parts = Vec::new();
@@ -91,20 +91,6 @@ async fn verify(global: &Global, args: &VerifyArgs, report: &mut Report) -> Resu
         progress.advance(report.bytes);
     });
     Ok(run.await?)
-}
-
-async fn check_level(client: &Client) -> Result<(), CliError> {
-    let level = client.feature_levels().await?.cluster;
-    let required = FeatureLevel::CONSISTENCY_CHECK;
-    if level >= required {
-        return Ok(());
-    }
-
-    let message =
-        format!("verify needs feature level {required}, but the cluster has level {level}");
-    Err(CliError::new(Code::Unsupported, message)
-        .with_cause("Older versions cannot apply the Raft log entry of a consistency check.")
-        .with_remedy("upgrade all nodes, and then run `tinykv level raise`"))
 }
 
 /// Returns the ranges to check, in region keys.

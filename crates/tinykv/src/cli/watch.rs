@@ -18,7 +18,8 @@ use types::{Code, KeyMode, KeyRange};
 
 use super::{
     CliError, Exit, Format, Global,
-    data::{self, Key, ScopeArgs, escape_value, parse_key},
+    connection::run_on,
+    data::{Key, ScopeArgs, escape_value, parse_key},
     key_hints::Hints,
     key_mode::note,
     output::{self, escape, json_bytes},
@@ -67,7 +68,7 @@ pub(super) struct WatchArgs {
 pub(super) fn run(global: &Global, args: &WatchArgs) -> Result<(), CliError> {
     let mut printer = Printer { global, args, checkpoint: None };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = data::run_on(&runtime, async {
+    let result = run_on(&runtime, async {
         tokio::select! {
             result = printer.follow() => result,
             () = stdout_closed() => Err(CliError::silent(Exit::Ok)),
@@ -246,7 +247,7 @@ async fn stdout_closed() {
 }
 
 fn explain(error: client::Error) -> CliError {
-    if !client::changes::is_below_safe_point(&error) {
+    if error.code() != Code::BelowSafePoint {
         return error.into();
     }
     CliError::from(error)

@@ -16,7 +16,8 @@ use types::Code;
 use super::{
     CliError, Exit, Format, Global,
     confirm::confirm,
-    data::{block_on, connect_to_keyspace, parse_key},
+    connection::{block_on, connect_to_keyspace},
+    data::parse_key,
     output::{self, Align},
 };
 

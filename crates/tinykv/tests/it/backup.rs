@@ -576,7 +576,7 @@ async fn corrupt_backup_is_removable_and_does_not_hide_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn json_and_plain_output_keep_the_released_words() {
+async fn prune_and_verify_use_the_same_words_in_all_formats() {
     let (cluster, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(2, "value")).await;
     let dir = tempfile::tempdir().unwrap();
@@ -585,22 +585,22 @@ async fn json_and_plain_output_keep_the_released_words() {
 
     let prune = |format| tinykv(&cluster, &["backup", "prune", path, "--keep", "1d", "-o", format]);
     assert_eq!(prune("table"), "removed 0 backups and 0 chunks; 1 backup left\n");
-    assert_eq!(prune("plain"), "removed 0 backups and 0 pieces; 1 backup left\n");
-    assert_eq!(prune("json"), "{\"in_use\":[],\"left\":1,\"pieces\":0,\"removed\":[]}\n");
+    assert_eq!(prune("plain"), "removed 0 backups and 0 chunks; 1 backup left\n");
+    assert_eq!(prune("json"), "{\"chunks\":0,\"in_use\":[],\"left\":1,\"removed\":[]}\n");
 
     let assert_verify_prints = |format: &str, start: &str, end: &str| {
         let (_, stdout, _) = run(&cluster, &["backup", "verify", path, "-o", format], b"");
         assert!(stdout.starts_with(start) && stdout.ends_with(end), "{stdout}");
     };
     assert_verify_prints("table", "1 backup, 1 chunk, ", ": all intact\n");
-    assert_verify_prints("plain", "1 backup, 1 piece, ", ": all whole\n");
-    assert_verify_prints("json", "{\"backups\":1,\"bytes\":", ",\"damaged\":0,\"pieces\":1}\n");
+    assert_verify_prints("plain", "1 backup, 1 chunk, ", ": all intact\n");
+    assert_verify_prints("json", "{\"backups\":1,\"bytes\":", ",\"chunks\":1,\"corrupt\":0}\n");
 
     for chunk in std::fs::read_dir(dir.path().join("pieces")).unwrap() {
         std::fs::remove_file(chunk.unwrap().path()).unwrap();
     }
     assert_verify_prints("table", "1 backup, ", ": 1 file corrupt or missing\n");
-    assert_verify_prints("plain", "1 backup, ", ": 1 file damaged\n");
+    assert_verify_prints("plain", "1 backup, ", ": 1 file corrupt or missing\n");
 }
 
 #[tokio::test]
@@ -708,7 +708,7 @@ async fn rerunning_command_resumes_killed_backup() {
 
     let summary = tinykv(&from, &["backup", path, "-o", "json"]);
     let summary: serde_json::Value = serde_json::from_str(&summary).unwrap();
-    assert_eq!((&summary["keys"], &summary["continued"]), (&60.into(), &true.into()));
+    assert_eq!((&summary["keys"], &summary["resumed"]), (&60.into(), &true.into()));
     assert_eq!(checkpoints(), [] as [PathBuf; 0]);
     assert!(tinykv(&from, &["backup", "verify", path]).ends_with(": all intact\n"));
 

@@ -325,8 +325,7 @@ async fn log_is_not_restorable_while_its_audit_hangs() {
     let _pipe = std::fs::File::options().read(true).write(true).open(&path).unwrap();
 
     let stop = async {
-        let status =
-            async || client.admin().find::<Value>("/pd/api/v1/backups").await.unwrap().unwrap();
+        let status = async || client.admin().get::<Value>("/pd/api/v1/backups").await.unwrap();
         let is_marked = |status: &Value| status["continuous_backups"][0]["checkpoint_ts"] == 0;
         eventually("the log is unrestorable", status, is_marked).await;
     };

@@ -87,7 +87,7 @@ async fn partial_backup_restores_default_keyspace_with_warning() {
         let (name, hex) = line.split_once(' ').unwrap();
         let path = dir.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, types::parse::bytes::from_hex(hex).unwrap()).unwrap();
+        std::fs::write(path, hex::decode(hex).unwrap()).unwrap();
     }
 
     let (target, client) = cluster(ApiMode::V2).await;

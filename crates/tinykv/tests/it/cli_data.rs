@@ -38,7 +38,10 @@ impl Fixture {
     /// Writes `count` transactional keys, starting with `k0000`.
     fn import_txn(&self, count: usize) {
         let rows: String = (0..count).map(|n| format!("k{n:04},{n}\n")).collect();
-        let result = self.run_with(format!("key,value\n{rows}").as_bytes(), &["import", "--txn"]);
+        let result = self.run_with(
+            format!("key,value\n{rows}").as_bytes(),
+            &["import", "--txn", "--format", "csv"],
+        );
         assert_eq!(result.code, Some(0), "{}", result.stderr);
     }
 

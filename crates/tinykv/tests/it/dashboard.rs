@@ -9,7 +9,7 @@ use testkit::{WithDeadline, eventually};
 use tinykv::Cluster;
 use types::ApiMode;
 
-use crate::embedded::Patient;
+use crate::embedded::{Patient, wait_for_promotions};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -53,8 +53,7 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
 
     let members = client.members().await.unwrap();
     let successor = members.iter().find(|member| !member.is_leader).unwrap().id;
-    let learners = async || client.learner_members().await.unwrap();
-    eventually("all members are promoted", learners, Vec::is_empty).await;
+    wait_for_promotions(&client).await;
 
     // The old leader is deposed before it has passed this event on.
     let body = r#"{"leader-schedule-limit": 17}"#;

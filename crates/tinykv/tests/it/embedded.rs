@@ -1,7 +1,8 @@
-//! Gives the handles of an embedded cluster the timeouts of [`testkit::patient`].
+//! Gives the handles of an embedded cluster the timeouts of [`testkit::patient`], and waits for
+//! its schedulers.
 
-use client::Client;
-use testkit::patient;
+use client::{Client, MemberInfo};
+use testkit::{eventually, patient};
 use tinykv::{Cluster, Faults};
 
 pub(crate) trait Patient {
@@ -21,4 +22,11 @@ impl Patient for Cluster {
         // One call can wait for several elections and snapshots in a row.
         self.faults().with_timeout(2 * patient::TIMEOUT)
     }
+}
+
+/// Waits until no scheduler member is a learner.
+pub(crate) async fn wait_for_promotions(client: &Client) {
+    let members = async || client.members().await.unwrap();
+    let all_vote = |members: &Vec<MemberInfo>| members.iter().all(|member| !member.is_learner);
+    eventually("all members are promoted", members, all_vote).await;
 }

@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
 
 use crate::{
+    embedded::wait_for_promotions,
     processes::{EPHEMERAL_PORTS, TINYKV},
-    schedulers::{run_counter, wait_for_progress, wait_for_promotions},
+    schedulers::{run_counter, wait_for_progress},
 };
 
 #[test]

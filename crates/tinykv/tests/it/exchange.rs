@@ -13,6 +13,8 @@ use crate::{
     key_mode::without_notice,
 };
 
+const IMPORT_CSV: [&str; 3] = ["import", "--format", "csv"];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_and_import_round_trip_exactly() {
     let from = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
@@ -49,10 +51,10 @@ async fn expiry_in_the_past_or_in_seconds_erases_no_key() {
     tinykv(&cluster, &["put", "token", "live"]);
 
     let seconds = b"key,value,expires\ntoken,new,4000000000\n";
-    let (code, _, stderr) = run(&cluster, &["import"], seconds);
+    let (code, _, stderr) = run(&cluster, &IMPORT_CSV, seconds);
     assert!(code == Some(2) && stderr.contains("standard input:2: "), "{stderr}");
     let old = b"key,value,expire_at_ms\ntoken,old,1500000000000\nother,1,\n";
-    assert_eq!(run(&cluster, &["import"], old).1, "1 key imported, 1 expired key skipped\n");
+    assert_eq!(run(&cluster, &IMPORT_CSV, old).1, "1 key imported, 1 expired key skipped\n");
     assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "other\t1\ntoken\tlive\n");
 }
 
@@ -76,7 +78,8 @@ async fn import_accepts_scan_output_and_reports_bad_line() {
 async fn import_accepts_spreadsheet_and_reports_rejected_row() {
     let cluster = Cluster::builder().start().await.unwrap();
     let sheet = b"sep=;\r\nValue;Key\r\nC:\\new;Zo\xeb\r\n;\r\n";
-    let (code, out, warnings) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);
+    let (code, out, warnings) =
+        run(&cluster, &["import", "--format", "csv", "--encoding", "windows-1252"], sheet);
     assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warnings}");
     assert_eq!(
         (tinykv(&cluster, &["get", "Zoë"]), without_notice(&warnings)),
@@ -88,7 +91,25 @@ async fn import_accepts_spreadsheet_and_reports_rejected_row() {
         [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,9000000000000", "no TTLs")]
     {
         let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
-        let (_, _, stderr) = run(&cluster, &["import"], text.as_bytes());
+        let (_, _, stderr) = run(&cluster, &IMPORT_CSV, text.as_bytes());
         assert!(stderr.contains("standard input:3: ") && stderr.contains(reason), "{stderr}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn extension_selects_the_format_unless_the_option_does() {
+    let cluster = Cluster::builder().start().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let import = |name: &str, options: &[&str]| {
+        let file = dir.path().join(name);
+        std::fs::write(&file, "key\tvalue\na\t1\n").unwrap();
+        run(&cluster, &[&["import", file.to_str().unwrap()], options].concat(), b"")
+    };
+
+    assert_eq!(import("pairs.CSV", &[]).1, "1 key imported\n");
+    assert_eq!(import("pairs.tsv", &[]).1, "1 key imported\n");
+    assert_eq!(import("pairs.txt", &["--format", "csv"]).1, "1 key imported\n");
+
+    let (code, _, stderr) = import("pairs.txt", &[]);
+    assert!(code == Some(2) && stderr.contains("pass --format csv"), "{stderr}");
 }

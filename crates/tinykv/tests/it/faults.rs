@@ -15,7 +15,7 @@ use tokio::{
 };
 use types::{Code, KeyRange, StoreId};
 
-use crate::embedded::Patient;
+use crate::embedded::{Patient, wait_for_promotions};
 
 /// How long a test waits for something that must not happen.
 const BRIEFLY: Duration = Duration::from_millis(300);
@@ -251,8 +251,7 @@ async fn partition_separates_a_store_from_the_scheduler() {
 async fn scheduler_transfer_to_a_crashed_member_fails() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
     let client = cluster.patient_client().await;
-    let learners = async || client.learner_members().await.unwrap();
-    testkit::eventually("all members vote", learners, Vec::is_empty).await;
+    wait_for_promotions(&client).await;
     let last = client.members().await.unwrap().iter().map(|member| member.id).max();
 
     cluster.patient_faults().crash(Node::Scheduler(3)).await.unwrap();

@@ -191,12 +191,6 @@ fn bench_removes_only_its_own_keys_and_pin() {
 }
 
 #[test]
-fn release_benchmark_warns_that_it_does_not_clean_up() {
-    let fixture = Fixture::start(Cluster::builder());
-    fixture.expect("tinykv bench contention --clients 2 --seconds 0.1", "can pin the key mode");
-}
-
-#[test]
 fn interrupted_bench_cleans_up() {
     let fixture = Fixture::start(Cluster::builder());
     let mut command =

@@ -120,7 +120,7 @@ fn dev_schedulers_transfer_leadership_and_survive_restart() {
         let mut leader = || {
             let listed: serde_json::Value = serde_json::from_str(&run("scheduler")).unwrap();
             let listed = listed["members"].as_array().unwrap().clone();
-            let leader = listed.iter().find(|member| member["leads"] == true).cloned();
+            let leader = listed.iter().find(|member| member["leader"] == true).cloned();
             let ids: Vec<u64> =
                 listed.iter().map(|member| member["id"].as_u64().unwrap()).collect();
             assert_eq!((ids.len(), &ids), (3, &*members.get_or_insert(ids.clone())));
@@ -396,14 +396,14 @@ fn version_names_the_commit() {
 }
 
 #[test]
-fn default_engine_has_two_names_and_scripts_see_the_released_one() {
+fn all_formats_name_the_default_engine_alike() {
     for setting in ["storage.engine=lsm", "storage.engine=fjall"] {
         let show = |format| {
             output(TINYKV, Path::new("."), &["config", "show", "--config", setting, "-o", format]).1
         };
 
         assert!(show("table").contains(" lsm\n"));
-        assert!(show("plain").contains("storage.engine\tfjall\n"));
-        assert!(show("json").contains(r#""engine":"fjall""#));
+        assert!(show("plain").contains("storage.engine\tlsm\n"));
+        assert!(show("json").contains(r#""engine":"lsm""#));
     }
 }

@@ -145,13 +145,9 @@ fn bench_page_is_current() {
         .to_owned();
     let raw_get = without_global_options(&help(&["bench".to_owned(), "raw-get".to_owned()]));
     let shared = raw_get.split_once("\nOptions:\n").unwrap().1.trim_end();
-    // `bench compare` has all of them except the first, `--target`.
-    let without_target = &shared[shared.find("      --clients <N>").unwrap()..];
 
     for (path, text) in help_tree(vec!["bench".to_owned()]) {
-        let text = without_global_options(&text)
-            .replace(shared, "      (the workload options)")
-            .replace(without_target, "      (the workload options, except --target)");
+        let text = without_global_options(&text).replace(shared, "      (the workload options)");
 
         // The command list already has the first line of each help text.
         let usage = format!("Usage: tinykv {} [OPTIONS]", path.join(" "));

@@ -7,7 +7,7 @@
 
 use std::{path::Path, time::Duration};
 
-use client::{Client, RawClient, TxnClient, shell::http};
+use client::{RawClient, TxnClient, shell::http};
 use serde_json::Value;
 use testkit::eventually;
 use testkit::{
@@ -16,7 +16,7 @@ use testkit::{
 };
 use tokio::sync::watch;
 
-use crate::processes::TINYKV;
+use crate::{embedded::wait_for_promotions, processes::TINYKV};
 
 const MEMBERS: usize = 3;
 
@@ -124,12 +124,6 @@ pub(crate) async fn wait_for_progress(progress: &mut watch::Receiver<u64>) {
         .wait_for(|&now| now > before + 20)
         .await
         .expect("the load task should keep running without a failed request");
-}
-
-/// Waits until no scheduler member is a learner.
-pub(crate) async fn wait_for_promotions(client: &Client) {
-    let learners = async || client.learner_members().await.unwrap();
-    eventually("all members are promoted", learners, Vec::is_empty).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

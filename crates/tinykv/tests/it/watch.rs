@@ -6,9 +6,7 @@ mod gaps;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use client::{
-    ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart, changes::is_below_safe_point,
-};
+use client::{ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart};
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
 use testkit::wire;
 use testkit::{WithDeadline as _, eventually, eventually_blocking};
@@ -263,7 +261,7 @@ async fn watch_resumes_at_the_safe_point_and_fails_just_below_it() {
     };
     let below = async || open(safe_point.0 - 1).await.err();
     let error = eventually("the store knows the safe point", below, Option::is_some).await;
-    assert!(is_below_safe_point(&error.unwrap()));
+    assert_eq!(error.unwrap().code(), Code::BelowSafePoint);
 
     let mut mirror = Mirror::default();
     mirror.catch_up(&client, &mut open(safe_point.0).await.unwrap()).await;

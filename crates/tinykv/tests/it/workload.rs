@@ -253,7 +253,7 @@ async fn du_counts_each_key_once_and_separates_old_versions() {
     let users = report(&cluster, "du user/ --limit 1");
     assert_eq!(column(&users["prefixes"], "key"), json!(["user/1/"]));
     assert_eq!(users["other"]["live_keys"], 1);
-    page_with(&cluster.endpoints()[0], "/regions?measure=yes&prefix=user/", &["user/2/"]).await;
+    page_with(&cluster.endpoints()[0], "/workload?measure=yes&prefix=user/", &["user/2/"]).await;
 
     let size = async || report(&cluster, "regions user/")["size_bytes"].as_u64();
     eventually("the region has a size", size, Option::is_some).await;

@@ -48,9 +48,8 @@ async fn is_encrypted(client: &Client) -> Result<bool, CliError> {
     client.stores().await?;
     client.cluster_state().await?;
 
-    let faults = client.admin().find::<health::Faults>("/pd/api/v1/faults").await;
-    let faults = faults.map_err(client::Error::from)?;
-    Ok(faults.is_some_and(|faults| faults.encryption.is_some()))
+    let faults = client.admin().get::<health::Faults>("/pd/api/v1/faults").await;
+    Ok(faults.map_err(client::Error::from)?.encryption.is_some())
 }
 
 fn rejection() -> CliError {

@@ -11,7 +11,7 @@ use encryption::MasterKeys;
 use serde_json::json;
 
 use super::{
-    CliError, Format, Global, Term, block_on, existing_repository,
+    CliError, Format, Global, block_on, existing_repository,
     output::{self, count},
     with_progress_bar,
 };
@@ -89,19 +89,19 @@ fn show(verified: &VerifySummary, logs: &LogSummary, format: Format) -> String {
     match format {
         Format::Json => {
             let summary = json!({
-                "backups": backups, "pieces": chunks, "bytes": bytes, "damaged": corrupt,
+                "backups": backups, "chunks": chunks, "bytes": bytes, "corrupt": corrupt,
             });
             super::json_with_segments(summary, logs.segments)
         }
         Format::Table | Format::Plain => format!(
             "{}, {}, {}{}: {}\n",
             count(*backups, "backup"),
-            count(*chunks, Term::CHUNK.text(format)),
+            count(*chunks, "chunk"),
             output::bytes(*bytes),
             super::segments_clause(logs.segments),
             match corrupt {
-                0 => format!("all {}", Term::INTACT.text(format)),
-                files => format!("{} {}", count(files, "file"), Term::CORRUPT.text(format)),
+                0 => "all intact".to_owned(),
+                files => format!("{} corrupt or missing", count(files, "file")),
             }
         ),
     }

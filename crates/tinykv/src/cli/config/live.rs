@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use health::api::{Setting, SettingsOverview};
 use serde_json::{Map, Value, json};
-use server::config::{Loaded, Overrides, is_permanent, preferred_spelling, setting_name};
+use server::config::{Loaded, Overrides, is_permanent, setting_name};
 use tokio::time::{Instant, sleep};
 use types::Code;
 
 use crate::cli::{
     CliError, Format, Global,
-    data::block_on,
+    connection::block_on,
     output::{self, Align, table},
     pd::{self, Method},
     placement::warnings::warn_about_settings,
@@ -112,15 +112,7 @@ async fn wait_for_stores(global: &Global) -> Result<SettingsOverview, CliError> 
 }
 
 async fn fetch(global: &Global) -> Result<SettingsOverview, CliError> {
-    let Some(overview) = pd::find(global, "settings").await? else {
-        return Err(CliError::new(
-            Code::Unsupported,
-            "the scheduler does not support live settings",
-        )
-        .with_cause("The scheduler leader runs an older version.")
-        .with_remedy("upgrade the schedulers"));
-    };
-    Ok(overview)
+    pd::get(global, "settings").await
 }
 
 /// Replaces the catalogue's advice, which is about configuration files.
@@ -152,7 +144,6 @@ fn report(global: &Global, overview: &SettingsOverview) -> String {
         Format::Table => {
             let columns = ["SETTING", "VALUE", "ORIGIN"].map(|title| (title, Align::Left));
             let rows = rows.map(|[name, value, origin]| {
-                let value = preferred_spelling(&name, value);
                 vec![name, if value.is_empty() { "\"\"".to_owned() } else { value }, origin]
             });
             table(&columns, rows)

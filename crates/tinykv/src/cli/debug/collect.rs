@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use health::redact;
 use serde_json::{Value, json};
 
-use crate::cli::{CliError, Global, data::connect, pd, status};
+use crate::cli::{CliError, Global, connection::connect, pd, status};
 
 /// The routes below `/pd/api/v1` that describe the whole cluster. Placement rules, label rules and
 /// the configuration of keyspaces are left out, because users can put anything there.
@@ -42,7 +42,7 @@ pub(super) struct Bundle {
 /// A scheduler member that has responded.
 struct Member {
     address: String,
-    /// The member's diagnostics, or null if it runs an older release.
+    /// The member's diagnostics, or null if the request for them failed.
     report: Value,
 }
 
@@ -179,8 +179,8 @@ impl Collector<'_> {
         join_all(stores).await;
     }
 
-    /// Reads a store's report through `member`. Falls back to the status port, which is the only
-    /// source if either node runs an older release.
+    /// Reads a store's report through `member`. Falls back to the status port, because the
+    /// member may be unable to reach the store.
     async fn read_store(
         &self,
         member: &Member,
@@ -212,9 +212,6 @@ impl Collector<'_> {
         self.admin.get_from(address, path).await.map_err(|error| match error {
             // The message may quote the key prefix of the certificate.
             AdminError::Rejected { status: 403, .. } => "permission denied".to_owned(),
-            AdminError::Rejected { status: 404, .. } => {
-                format!("{path} not found; the node may run an older release")
-            }
             AdminError::Rejected { status, message, .. } => {
                 format!("HTTP {status}: {}", message.lines().next().unwrap_or_default())
             }

@@ -14,22 +14,52 @@
 mod header;
 mod rows;
 
-use std::io::{self, Write};
+use std::io::{self, Cursor, Read, Write};
 
 use client::ExpiringPair;
 use csv::{Terminator, WriterBuilder};
 
-use super::import::EXPIRE_AT_MS;
+use self::{header::Header, rows::Rows};
+use super::import::{BadRecord, EXPIRE_AT_MS, Records, Warnings};
 use crate::cli::output::escape;
 
-pub(super) use header::Header;
-pub(super) use rows::{Backslashes, Options, Rows};
+pub(super) use rows::{Backslashes, Options};
+
+/// The number of leading bytes in which the header row must be.
+const HEAD_BYTES: u64 = 64 << 10;
 
 const COLUMN_NAMES: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 
 /// The characters that start a spreadsheet formula. The last four are full-width variants, which
 /// some East Asian input methods produce.
 const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
+/// Finds the header row of `input`, and returns a reader for the rows below it.
+pub(super) fn open<'a>(
+    mut input: impl Read + 'a,
+    options: Options,
+    warnings: &mut Warnings,
+) -> Result<Box<dyn Records + 'a>, BadRecord> {
+    let mut head = Vec::new();
+    let read = input.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
+    read.map_err(|error| BadRecord::new(1, error))?;
+    if head.trim_ascii().is_empty() && (head.len() as u64) < HEAD_BYTES {
+        return Ok(Box::new(BlankFile));
+    }
+
+    let header = Header::find(&head, warnings)?;
+    let rest = Cursor::new(head.split_off(header.end)).chain(input);
+    Ok(Box::new(Rows::new(header, rest, options)))
+}
+
+/// A file that has neither a header nor rows.
+struct BlankFile;
+
+impl Records for BlankFile {
+    fn next(&mut self, _: &mut Warnings) -> Result<Option<(u64, ExpiringPair)>, BadRecord> {
+        Ok(None)
+    }
+}
 
 /// Writes a CSV header row, followed by one row per pair.
 pub(super) struct Writer<W: Write>(csv::Writer<W>);

@@ -1,5 +1,4 @@
-//! `tinykv import`: detects a file's encoding and format, validates its records, and writes them in
-//! batches.
+//! `tinykv import`: decodes a file, validates its records, and writes them in batches.
 //!
 //! The import never guesses about a key, a value or an expiry time. Ambiguous input stops it with
 //! the line number and a remedy. Text that belongs to no pair, such as a title, gets a warning.
@@ -7,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     fs::File,
-    io::{self, BufRead, BufReader, Cursor, Read, Write as _},
+    io::{self, BufReader, Read, Write as _},
 };
 
 use backup::KeySet;
@@ -20,7 +19,7 @@ use types::{ApiMode, Bytes, Code, limits};
 use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
     CliError, Global,
-    data::block_on,
+    connection::block_on,
     key_mode::PinNotice,
     output::{self, count, escape},
 };
@@ -29,9 +28,6 @@ use crate::cli::{
 /// byte is written as a six-character JSON escape (`\u00NN`).
 pub(super) const RECORD_BYTES_MAX: usize =
     6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 1024;
-
-/// The number of leading bytes that are examined to detect the format and the header.
-const HEAD_BYTES: u64 = 64 << 10;
 
 /// The maximum number of pairs in one write batch. `BATCH_BYTES` limits the batch's size.
 const BATCH_PAIRS: usize = 4096;
@@ -50,8 +46,8 @@ pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or spe
 /// Arguments for `tinykv import`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv export | tinykv import -e \
-         10.0.0.9:2379\n\n\
+    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv import --format csv < users.txt\n  \
+         tinykv export | tinykv import -e 10.0.0.9:2379\n\n\
          JSON input is a sequence or an array of objects with the fields `key` and `value`, or \
          `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns \
          `key` and `value`, in any order. The delimiter can be a comma, semicolon, tab or \
@@ -155,11 +151,11 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
             _ => None,
         };
         let options = csv::Options { backslashes, allows_empty_key: api == ApiMode::V2 };
-        let mut records =
-            match open(input, args.text.format(), args.encoding, options, &mut warnings) {
-                Ok(records) => records,
-                Err(bad_record) => return Ok(Err(bad_record)),
-            };
+        let format = args.text.format(&["csv", "tsv"]);
+        let mut records = match open(input, format, args.encoding, options, &mut warnings) {
+            Ok(records) => records,
+            Err(bad_record) => return Ok(Err(bad_record)),
+        };
 
         // Write the records that precede a bad record before reporting that record.
         let limits = Limits { api, key_set, now_ms: client.timestamp().await?.physical_ms() };
@@ -208,65 +204,24 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
 /// Decodes `input` to UTF-8 and creates the reader for its format.
 pub(super) fn open<'a>(
     input: impl Read + 'a,
-    format: Option<TextFormat>,
+    format: TextFormat,
     encoding: Option<&'static Encoding>,
     options: csv::Options,
     warnings: &mut Warnings,
 ) -> Result<Box<dyn Records + 'a>, BadRecord> {
-    let mut decoder = DecodeReaderBytesBuilder::new();
-    // Bypass the decoder for UTF-8. The decoder would replace invalid byte sequences, but the
-    // readers need to see those sequences to reject them.
-    let encoding = encoding.filter(|encoding| *encoding != encoding_rs::UTF_8);
-    let mut input = decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(input);
+    // UTF-8 passes through, so that the readers reject an invalid sequence with its line number.
+    // Decoding would replace the sequence, and import a different key or value.
+    let input = DecodeReaderBytesBuilder::new()
+        .encoding(encoding.filter(|encoding| *encoding != encoding_rs::UTF_8))
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(input);
 
-    // Detect the file type from the first bytes.
-    let mut head = Vec::new();
-    input
-        .by_ref()
-        .take(HEAD_BYTES)
-        .read_to_end(&mut head)
-        .map_err(|error| BadRecord::new(1, error))?;
-    let unreadable = match head[..] {
-        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            Some("this is a workbook or a ZIP archive; save the sheet as CSV")
-        }
-        [0x1f, 0x8b, ..] => Some("this file is compressed with gzip; decompress it first"),
-        [_, 0, _, 0, ..] => Some("the text looks like UTF-16; add --encoding utf-16le"),
-        [0, _, 0, _, ..] => Some("the text looks like UTF-16; add --encoding utf-16be"),
-        _ => None,
-    };
-    if let Some(reason) = unreadable {
-        return Err(BadRecord::new(1, reason));
+    let input = BufReader::new(input);
+    match format {
+        TextFormat::Jsonl => Ok(Box::new(json::Objects::new(input))),
+        TextFormat::Csv => csv::open(input, options, warnings),
     }
-
-    let is_json = matches!(head.trim_ascii_start(), [] | [b'{' | b'[', ..]);
-    Ok(match format.unwrap_or(if is_json { TextFormat::Jsonl } else { TextFormat::Csv }) {
-        TextFormat::Csv if !head.trim_ascii().is_empty() => {
-            match csv::Header::find(&head, warnings) {
-                Ok(header) => {
-                    let rest = head.split_off(header.end);
-                    Box::new(csv::Rows::new(header, buffered(rest, input), options))
-                }
-                // The JSON reader names the text that precedes the first object.
-                Err(_) if format.is_none() && has_json_line(&head) => {
-                    Box::new(json::Objects::new(buffered(head, input)))
-                }
-                Err(bad_record) => return Err(bad_record),
-            }
-        }
-        // A blank file has no header and no records.
-        TextFormat::Jsonl | TextFormat::Csv => Box::new(json::Objects::new(buffered(head, input))),
-    })
-}
-
-/// Returns whether any line starts like a JSON object or array.
-fn has_json_line(text: &[u8]) -> bool {
-    let mut lines = text.split(|&byte| byte == b'\n');
-    lines.any(|line| matches!(line.trim_ascii_start(), [b'{' | b'[', ..]))
-}
-
-fn buffered(head: Vec<u8>, rest: impl Read) -> impl BufRead {
-    Cursor::new(head).chain(BufReader::new(rest))
 }
 
 /// Parses an expiry time. An empty string means that the key never expires.
@@ -304,8 +259,8 @@ pub(super) fn names_expiry(name: &str) -> bool {
 /// Returns the reason for rejecting a column or field that [`names_expiry`].
 pub(super) fn unknown_expiry(name: &str) -> String {
     format!(
-        "cannot take an expiry time from {}; convert it to {EXPIRE_AT_MS} in Unix milliseconds, or \
-         remove it",
+        "cannot take an expiry time from {}; name it {EXPIRE_AT_MS} and give it Unix milliseconds, \
+         or remove it",
         excerpt(name)
     )
 }
@@ -381,16 +336,20 @@ fn fill(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
+    use super::{
+        TextFormat::{Csv, Jsonl},
+        *,
+    };
 
     /// Parses `text`, and returns its pairs, its warnings and the first error, if any.
     pub(in super::super) fn read(
         text: &[u8],
+        format: TextFormat,
         options: csv::Options,
     ) -> (Vec<ExpiringPair>, Warnings, Option<BadRecord>) {
         let mut pairs = Vec::new();
         let mut warnings = Warnings::default();
-        let read = open(text, None, None, options, &mut warnings).and_then(|mut records| {
+        let read = open(text, format, None, options, &mut warnings).and_then(|mut records| {
             while let Some((_, pair)) = records.next(&mut warnings)? {
                 pairs.push(pair);
             }
@@ -407,10 +366,10 @@ pub(super) mod tests {
 
     /// Asserts that each input fails on the given line, with a reason that contains the given
     /// substring.
-    pub(in super::super) fn assert_rejected(cases: &[(&[u8], u64, &str)]) {
+    pub(in super::super) fn assert_rejected(format: TextFormat, cases: &[(&[u8], u64, &str)]) {
         for (text, line, expected) in cases {
             let escaped = escape(text);
-            let bad = read(text, csv::Options::default())
+            let bad = read(text, format, csv::Options::default())
                 .2
                 .unwrap_or_else(|| panic!("invalid input was accepted: {escaped}"));
             assert!(bad.line == *line && bad.reason.contains(expected), "{escaped}: {bad:?}");
@@ -419,45 +378,60 @@ pub(super) mod tests {
 
     #[test]
     fn byte_order_mark_selects_encoding() {
-        for text in
-            ["\u{feff}key\tvalue\r\nZoë\t1\r\n", "\u{feff}[{\"key\":\"Zoë\",\"value\":\"1\"}]"]
-        {
+        for (format, text) in [
+            (Csv, "\u{feff}key\tvalue\r\nZoë\t1\r\n"),
+            (Jsonl, "\u{feff}[{\"key\":\"Zoë\",\"value\":\"1\"}]"),
+        ] {
             let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
             for bytes in [text.as_bytes(), &little, &big] {
-                let (pairs, _, bad) = read(bytes, csv::Options::default());
+                let (pairs, _, bad) = read(bytes, format, csv::Options::default());
                 assert_eq!((pairs, bad), (vec![pair("Zoë", "1")], None));
             }
         }
     }
 
     #[test]
-    fn errors_identify_other_encodings_and_file_types() {
-        let legacy = b"key,value\na,1\nZo\xeb,1\n";
-        assert_rejected(&[
-            (legacy, 3, "--encoding"),
-            (b"{\"key\":\"Zo\xeb\",\"value\":\"1\"}", 1, "--encoding"),
-            (b"k\0e\0y\0", 1, "utf-16le"),
-            (b"PK\x03\x04...", 1, "save the sheet as CSV"),
-            (b"\x1f\x8b\x08", 1, "gzip"),
-        ]);
+    fn another_encoding_is_rejected_unless_it_is_named() {
+        let latin = b"key,value\na,1\nZo\xeb,1\n";
+        assert_rejected(Csv, &[(latin, 3, "--encoding"), (b"k\0e\0y\0", 1, "--encoding")]);
+        assert_rejected(Jsonl, &[(b"{\"key\":\"Zo\xeb\",\"value\":\"1\"}", 1, "--encoding")]);
+
         let encoding = parse_encoding("latin1").ok();
         let warnings = &mut Warnings::default();
         let mut records =
-            open(&legacy[..], None, encoding, csv::Options::default(), warnings).unwrap();
+            open(&latin[..], Csv, encoding, csv::Options::default(), warnings).unwrap();
         records.next(warnings).unwrap();
         assert_eq!(records.next(warnings), Ok(Some((3, pair("Zoë", "1")))));
     }
 
     #[test]
-    fn text_before_json_is_not_mistaken_for_csv() {
-        assert_rejected(&[
-            (b"# users\n{\"key\":\"a\",\"value\":\"1\"}", 1, "remove the comment"),
-            (b"\n// users\n[{\"key\":\"a\",\"value\":\"1\"}]", 2, "remove the comment"),
-            (b"```json\n{\"key\":\"a\",\"value\":\"1\"}\n```", 1, "remove the code fence"),
-            (b"Users:\n{\"key\":\"a\",\"value\":\"1\"}", 1, "expected an object"),
-            (b"# users\na,1\n", 1, "no header row"),
-        ]);
+    fn another_format_is_rejected_with_a_remedy() {
+        assert_rejected(
+            Jsonl,
+            &[
+                (b"key,value\na,1\n", 1, "--format csv"),
+                (b"# users\n{\"key\":\"a\",\"value\":\"1\"}", 1, "\"# users\""),
+                (b"\n// users\n[{\"key\":\"a\",\"value\":\"1\"}]", 2, "expected an object"),
+            ],
+        );
+        assert_rejected(
+            Csv,
+            &[
+                (b"{\"key\":\"a\",\"value\":\"1\"}", 1, "--format"),
+                (b"PK\x03\x04...", 1, "save the file as CSV"),
+            ],
+        );
+    }
+
+    #[test]
+    fn blank_input_has_no_records() {
+        for format in [Csv, Jsonl] {
+            for text in ["", "\u{feff}", " \r\n\n"] {
+                let (pairs, _, bad) = read(text.as_bytes(), format, csv::Options::default());
+                assert_eq!((pairs, bad), (vec![], None), "{text:?}");
+            }
+        }
     }
 
     #[test]
@@ -471,8 +445,10 @@ pub(super) mod tests {
             let tail = (0..rng.u64() % 20).map(|_| parts[rng.u64() as usize % parts.len()]);
             let text = [start, &tail.collect::<Vec<_>>().concat()].concat();
             let lines = 1 + text.iter().filter(|byte| b"\r\n".contains(byte)).count() as u64;
-            let bad = read(&text, csv::Options::default()).2;
-            assert!(bad.is_none_or(|bad| (1..=lines).contains(&bad.line)), "{}", escape(&text));
+            for format in [Csv, Jsonl] {
+                let bad = read(&text, format, csv::Options::default()).2;
+                assert!(bad.is_none_or(|bad| (1..=lines).contains(&bad.line)), "{}", escape(&text));
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use client::ExpiringPair;
 use serde_json::{Map, Value, value::RawValue};
-use types::{Bytes, parse};
+use types::Bytes;
 
 use super::import::{
     BadRecord, EXPIRE_AT_MS, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, names_expiry,
@@ -61,15 +61,11 @@ impl<R: BufRead> Objects<R> {
                 ([b'\n', ..], _) => self.line += 1,
                 ([b' ' | b'\t' | b'\r' | b',' | 0x1a, ..], _) => {}
                 _ => {
-                    let hint = match buffer {
-                        [b'#', ..] | [b'/', b'/' | b'*', ..] => "; remove the comment",
-                        [b'`', b'`', b'`', ..] => "; remove the code fence",
-                        _ => "",
-                    };
                     let found = String::from_utf8_lossy(buffer);
                     let found = excerpt(found.lines().next().unwrap_or_default());
                     let reason = format!(
-                        "expected an object with the fields key and value, but found {found}{hint}"
+                        "expected an object with the fields key and value, but found {found}; \
+                         remove this text, or pass --format csv if the input is CSV"
                     );
                     return Err(BadRecord::new(self.line, reason));
                 }
@@ -171,7 +167,7 @@ fn parse(
 
         let text = scalar(&name, json)?;
         let bytes = if name.ends_with("_hex") {
-            let digits = text.strip_prefix("0x").and_then(parse::bytes::from_hex);
+            let digits = text.strip_prefix("0x").and_then(|digits| hex::decode(digits).ok());
             digits.ok_or_else(|| {
                 format!("{name} must be 0x followed by pairs of hexadecimal digits")
             })?
@@ -216,6 +212,7 @@ fn scalar(name: &str, json: &RawValue) -> Result<String, String> {
 mod tests {
     use super::*;
     use crate::cli::exchange::{
+        TextFormat::Jsonl,
         csv::Options,
         import::tests::{assert_rejected, pair, read},
     };
@@ -229,7 +226,7 @@ mod tests {
         for pair in &pairs {
             write(&mut text, pair).unwrap();
         }
-        let (found, warnings, bad) = read(&text, Options::default());
+        let (found, warnings, bad) = read(&text, Jsonl, Options::default());
         assert_eq!((found, warnings.0, bad), (pairs.to_vec(), vec![], None));
     }
 
@@ -249,7 +246,7 @@ mod tests {
                 1,
             ),
         ] {
-            let (pairs, found, bad) = read(text.as_bytes(), Options::default());
+            let (pairs, found, bad) = read(text.as_bytes(), Jsonl, Options::default());
             assert_eq!((pairs, bad), (vec![pair("1", "2.50"), pair("b", "true")], None), "{text}");
             assert_eq!(found.0.len(), warnings, "{text}");
         }
@@ -257,23 +254,26 @@ mod tests {
 
     #[test]
     fn invalid_record_is_rejected_with_line_number() {
-        assert_rejected(&[
-            (
-                b"{\"key\":\"a\",\n\"value\":\"1\"}\n\n{\"key\":\"b\",\"vlaue\":\"1\"}\n{}\n",
-                4,
-                "vlaue",
-            ),
-            (b"{", 1, "invalid JSON"),
-            (b"\n{\"key\":\"a\n{\"key\":\"b\",\"value\":\"\"}\n", 2, "invalid JSON"),
-            (b"[\n{\"key\":\"a\",\"value\":\"\"},\n", 1, "never closed"),
-            (b"[\n[\"a\",\"1\"]]", 2, "expected an object"),
-            (b"{\"data\":[{\"key\":\"a\",\"value\":\"\"}]}", 1, "\"data\""),
-            (b"{\"key\":\"a\",\"value\":null}", 1, "null"),
-            (b"{\"key\":\"a\",\"value\":{}}", 1, "tojson"),
-            (b"{\"key_hex\":\"61\",\"value\":\"\"}", 1, "0x"),
-            (b"{\"key_hex\":\"0x61\",\"key\":\"a\",\"value\":\"\"}", 1, "two forms"),
-            (br#"{"key":"a","value":"","ttl":60}"#, 1, "expiry time from \"ttl\""),
-            (br#"{"key":"a","value":"","expire_at_ms":1769850900}"#, 1, "before 2001"),
-        ]);
+        assert_rejected(
+            Jsonl,
+            &[
+                (
+                    b"{\"key\":\"a\",\n\"value\":\"1\"}\n\n{\"key\":\"b\",\"vlaue\":\"1\"}\n{}\n",
+                    4,
+                    "vlaue",
+                ),
+                (b"{", 1, "invalid JSON"),
+                (b"\n{\"key\":\"a\n{\"key\":\"b\",\"value\":\"\"}\n", 2, "invalid JSON"),
+                (b"[\n{\"key\":\"a\",\"value\":\"\"},\n", 1, "never closed"),
+                (b"[\n[\"a\",\"1\"]]", 2, "expected an object"),
+                (b"{\"data\":[{\"key\":\"a\",\"value\":\"\"}]}", 1, "\"data\""),
+                (b"{\"key\":\"a\",\"value\":null}", 1, "null"),
+                (b"{\"key\":\"a\",\"value\":{}}", 1, "tojson"),
+                (b"{\"key_hex\":\"61\",\"value\":\"\"}", 1, "0x"),
+                (b"{\"key_hex\":\"0x61\",\"key\":\"a\",\"value\":\"\"}", 1, "two forms"),
+                (br#"{"key":"a","value":"","ttl":60}"#, 1, "expiry time from \"ttl\""),
+                (br#"{"key":"a","value":"","expire_at_ms":1769850900}"#, 1, "before 2001"),
+            ],
+        );
     }
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::cli::{
     CliError, Exit, Format, Global,
     backup::storage,
-    data::{block_on, connect},
+    connection::{block_on, connect},
     status,
 };
 

@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use types::{Code, KeyRange, hex};
+use types::{Code, KeyRange};
 
 use super::{
     BUNDLES_PATH, PROGRESS_PATH,
@@ -173,7 +173,7 @@ async fn read(client: &Client, selection: &Selection) -> Result<Vec<Placement>, 
     }
 
     let requests = stream::iter(parts).map(|(index, part)| async move {
-        let [start, end] = [part.start, part.end].map(|key| hex::lower(&key));
+        let [start, end] = [part.start, part.end].map(|key| hex::encode(&key));
         let path = format!("{PROGRESS_PATH}?startKey={start}&endKey={end}");
         admin.get::<Progress>(&path).await.map(|progress| (index, progress))
     });

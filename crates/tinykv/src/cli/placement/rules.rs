@@ -4,7 +4,7 @@ use std::fmt;
 
 use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
-use types::{KeyRange, hex, parse};
+use types::KeyRange;
 
 use crate::cli::CliError;
 
@@ -124,8 +124,8 @@ impl RuleArgs {
             for (count, labels) in replicas {
                 rules.push(Rule {
                     id: format!("{}-{role}", rules.len() + 1),
-                    start_key: hex::lower(&range.start),
-                    end_key: hex::lower(&range.end),
+                    start_key: hex::encode(&range.start),
+                    end_key: hex::encode(&range.end),
                     role: role.to_owned(),
                     count: *count,
                     label_constraints: self
@@ -147,7 +147,7 @@ impl RuleArgs {
 
 impl Rule {
     pub(super) fn range(&self) -> KeyRange {
-        let bound = |text: &str| parse::bytes::from_hex(text).unwrap_or_default();
+        let bound = |text: &str| hex::decode(text).unwrap_or_default();
         KeyRange::new(bound(&self.start_key), bound(&self.end_key))
     }
 }

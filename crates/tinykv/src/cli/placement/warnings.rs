@@ -41,8 +41,7 @@ pub(super) async fn show_matching_stores(global: &Global, client: &Client, group
         let bundle: Bundle = client.admin().get(&format!("{BUNDLES_PATH}/{group}")).await?;
         for rule in bundle.rules {
             let path = format!("/pd/api/v1/config/rule/{group}/{}/stores", rule.id);
-            // The check for warnings reports a scheduler that is too old for this route.
-            let Some(ids) = client.admin().find::<Vec<u64>>(&path).await? else { break };
+            let ids: Vec<u64> = client.admin().get(&path).await?;
             let ids: Vec<_> = ids.iter().map(u64::to_string).collect();
             let stores = count(ids.len(), "matching store");
             note(global, &format!("{rule}: {stores} ({})", ids.join(", ")));
@@ -55,14 +54,14 @@ pub(super) async fn show_matching_stores(global: &Global, client: &Client, group
 }
 
 async fn print(global: &Global, is_selected: impl Fn(&Warning) -> bool) {
-    const UNCHECKED: &str = "cannot check for unknown labels and overriding rules";
-    match pd::find::<Vec<Warning>>(global, "config/rules/warnings").await {
-        Ok(Some(warnings)) => {
+    match pd::get::<Vec<Warning>>(global, "config/rules/warnings").await {
+        Ok(warnings) => {
             for warning in warnings.into_iter().filter(is_selected) {
                 warn(global, &warning.message);
             }
         }
-        Ok(None) => warn(global, &format!("{UNCHECKED}: the scheduler runs an older release")),
-        Err(error) => warn(global, &format!("{UNCHECKED}: {error}")),
+        Err(error) => {
+            warn(global, &format!("cannot check for unknown labels and overriding rules: {error}"));
+        }
     }
 }

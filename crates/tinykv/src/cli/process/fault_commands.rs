@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -95,7 +96,9 @@ pub(super) fn parent_exit() -> impl Future<Output = ()> {
 
 /// Sends each line of stdin to `lines`, until stdin or the channel is closed.
 fn forward_stdin(lines: &mpsc::Sender<Result<Vec<u8>>>) -> io::Result<()> {
-    let mut stdin = io::stdin().lock();
+    let stdin =
+        DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(io::stdin());
+    let mut stdin = io::BufReader::new(stdin);
     while let Some(line) = read_line(&mut stdin)? {
         if lines.blocking_send(line).is_err() {
             break;
@@ -119,10 +122,8 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<Result<Vec<u8>>>> {
 async fn respond(cluster: &Cluster, line: Result<Vec<u8>>) -> Value {
     let mut id = Value::Null;
     let result = async {
-        let line = line?;
-        let json = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);
         let mut fields: serde_json::Map<String, Value> =
-            serde_json::from_slice(json).map_err(invalid)?;
+            serde_json::from_slice(&line?).map_err(invalid)?;
         id = fields.remove("id").unwrap_or_default();
         let timeout = fields.remove("timeout").as_ref().map(parse_timeout).transpose()?;
         execute(cluster, serde_json::from_value(fields.into()).map_err(invalid)?, timeout).await

@@ -16,7 +16,7 @@ use super::{
     super::{
         CliError, Format, Global, config,
         confirm::confirm,
-        data::block_on,
+        connection::block_on,
         output::{count, warn},
     },
     scheduler::format_range,
@@ -264,12 +264,12 @@ fn to_json(assessment: &Assessment) -> String {
         .map(|waiting| json!({ "region": waiting.region.0, "stores": ids(&waiting.stores) }));
 
     let plan = json!({
-        "alone": force_leader.collect::<Vec<_>>(),
+        "force_leaders": force_leader.collect::<Vec<_>>(),
         "empty": empty.collect::<Vec<_>>(),
         "waiting": waiting.collect::<Vec<_>>(),
         "healthy": plan.healthy,
         "corrupt": plan.corrupt.iter().map(|id| id.0).collect::<Vec<_>>(),
-        "silent": unreachable.iter().map(|(store, _)| store.0).collect::<Vec<_>>(),
+        "unreachable": unreachable.iter().map(|(store, _)| store.0).collect::<Vec<_>>(),
         "alive": ids(alive),
     });
     format!("{plan}\n")

@@ -14,7 +14,7 @@ use server::{
     config::{Base, Flag},
     recovery::{self, BackedUp, RebuildError, Rebuilt, Survivor},
 };
-use types::{ClusterId, Code, FeatureLevel, KeyMode, KeyRange, PeerRole, StoreId};
+use types::{ClusterId, Code, KeyMode, KeyRange, PeerRole, StoreId};
 
 use super::lost_state;
 use crate::cli::{
@@ -22,7 +22,7 @@ use crate::cli::{
     backup::existing_repository,
     config,
     confirm::confirm,
-    data::block_on,
+    connection::block_on,
     key,
     output::{Align, count, escape, table, warn},
 };
@@ -255,9 +255,6 @@ fn to_text(rebuilt: &Rebuilt, backup: Option<&Manifest>) -> String {
     for hole in &rebuilt.gaps {
         out += &format!("! no queried store has the key range {}\n", format_range(hole));
     }
-    if rebuilt.level == FeatureLevel::FIRST {
-        out += "! no store reported a feature level; the stores restore it when they reconnect\n";
-    }
 
     let time = backup.map(|backup| format_time(backup.header.backup_ts));
     out += &match backup.zip(time.as_ref()) {
@@ -298,7 +295,7 @@ fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor], backup: Option<&Manifest>)
         "missing_stores": missing,
         "regions": rebuilt.regions.len(),
         "holes": holes,
-        "feature_level": (rebuilt.level > FeatureLevel::FIRST).then_some(rebuilt.level.0),
+        "feature_level": rebuilt.level.0,
         "backup": backup,
         "lost": lost,
     });

@@ -4,7 +4,7 @@ use client::shell::admin::Method;
 use serde_json::{Value, json};
 use testkit::block_on;
 use tinykv::{ApiMode, Cluster};
-use types::{hex, key::encode};
+use types::key::encode;
 
 use super::{page::Section, site::Site};
 use crate::{backup::run, embedded::Patient, processes::EPHEMERAL_PORTS};
@@ -98,7 +98,7 @@ async fn bounds_follow_the_api_mode_and_the_key_mode() {
             bounds.extend(["start_key", "end_key"].map(bound));
         }
         bounds.sort();
-        assert_eq!(bounds, Vec::from_iter(expected.iter().map(|key| hex::lower(key))), "{keys}");
+        assert_eq!(bounds, Vec::from_iter(expected.iter().map(|key| hex::encode(key))), "{keys}");
         assert_eq!(placement(&cluster, &format!("remove {keys}"), 0)[0]["group"], "pd");
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
         found.unwrap()["id"].to_string()
     };
     let voter_count =
-        |site: &Site| members(site).iter().filter(|member| member["votes"] == true).count();
+        |site: &Site| members(site).iter().filter(|member| member["voter"] == true).count();
 
     let start_command = section.command("tinykv start --roles scheduler");
     for nth in 1..=3 {
@@ -73,7 +73,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
 
     let leader = |site: &Site| {
         let members = members(site);
-        members.iter().find(|member| member["leads"] == true).map(|member| member["id"].clone())
+        members.iter().find(|member| member["leader"] == true).map(|member| member["id"].clone())
     };
     let before = leader(site);
     site.ok(section.command("tinykv scheduler transfer"));

@@ -66,7 +66,7 @@ async fn only_the_current_follower_can_write() {
     txn.put("k", "v").await.unwrap();
     let error = txn.commit().await.unwrap_err();
     assert!(error.to_string().contains("read-only standby"));
-    assert_eq!(error.subcode(), Some(client::Subcode::ReadOnlyStandby));
+    assert_eq!(error.code(), types::Code::ReadOnlyStandby);
     let response =
         http::delete(&cluster.endpoints()[0], "/api/v1/kv/k?mode=raw", TIMEOUT).await.unwrap();
     assert!(response.status == 400 && response.body.contains("--promote"), "{response:?}");

@@ -14,9 +14,9 @@ const TITLE_LINES_MAX: usize = 10;
 
 /// The header row of a CSV file.
 #[derive(Debug)]
-pub(in super::super) struct Header {
+pub(super) struct Header {
     /// The byte offset in the file of the line break that ends the header row.
-    pub(in super::super) end: usize,
+    pub(super) end: usize,
     pub(super) line: u64,
     pub(super) delimiter: u8,
     /// The column names, trimmed and in lower case.
@@ -33,10 +33,7 @@ pub(in super::super) struct Header {
 
 impl Header {
     /// Finds the first line of `text` that contains the columns `key` and `value`.
-    pub(in super::super) fn find(
-        text: &[u8],
-        warnings: &mut Warnings,
-    ) -> Result<Header, BadRecord> {
+    pub(super) fn find(text: &[u8], warnings: &mut Warnings) -> Result<Header, BadRecord> {
         let mut delimiters = DELIMITERS.to_vec();
         let mut titles = Vec::new();
         let mut start = 0;
@@ -69,8 +66,10 @@ impl Header {
         }
 
         let (line, first) = titles.into_iter().next().unwrap_or((1, "empty".to_owned()));
-        let reason =
-            format!("found no header row with the columns key and value; the first row is {first}");
+        let reason = format!(
+            "found no header row with the columns key and value; the first row is {first}; save \
+             the file as CSV with such a header, or pass --format or --encoding"
+        );
         Err(BadRecord::new(line, reason))
     }
 
@@ -116,6 +115,9 @@ fn is_blank(row: &[u8]) -> bool {
 
 /// Normalises a header cell for comparison: trims it, converts it to lower case, and replaces
 /// spaces and dashes with underscores.
+///
+/// Joining files with `cat` leaves a byte order mark before each repeated header. Without the
+/// trimming, that header would be imported as a pair.
 pub(super) fn column_name(cell: &str) -> String {
     cell.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
         .to_lowercase()

@@ -15,9 +15,6 @@ use crate::cli::exchange::import::{
     unknown_expiry,
 };
 
-/// The number of digits in a present-day Unix timestamp in milliseconds.
-const EXPIRY_DIGITS: usize = 13;
-
 /// Options for parsing CSV cells.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Options {
@@ -35,7 +32,7 @@ pub(in super::super) enum Backslashes {
 }
 
 /// A streaming reader for the pairs in a CSV file.
-pub(in super::super) struct Rows<R> {
+pub(super) struct Rows<R> {
     reader: Reader<Scanner<R>>,
     header: Header,
     options: Options,
@@ -45,7 +42,7 @@ pub(in super::super) struct Rows<R> {
 impl<R: Read> Rows<R> {
     /// Creates a reader for the data rows. `input` is the part of the file that follows the
     /// header's last cell, so it begins with the line break that ends the header row.
-    pub(in super::super) fn new(header: Header, input: R, options: Options) -> Rows<R> {
+    pub(super) fn new(header: Header, input: R, options: Options) -> Rows<R> {
         let mut builder = ReaderBuilder::new();
         // Allow rows of different lengths, because spreadsheets omit empty cells at the end of a
         // row.
@@ -61,10 +58,7 @@ impl<R: Read> Rows<R> {
             return Ok(None);
         }
 
-        let is_header = || row.iter().map(column_name).eq(header.names.iter().map(String::as_str));
-        if row[0].trim_start_matches('\u{feff}').trim().eq_ignore_ascii_case(&header.names[0])
-            && is_header()
-        {
+        if row.iter().map(column_name).eq(header.names.iter().map(String::as_str)) {
             warnings.add(line, "skipped a repeated header row");
             return Ok(None);
         }
@@ -79,8 +73,8 @@ impl<R: Read> Rows<R> {
         Ok(Some(ExpiringPair { key, value, expire_at_ms }))
     }
 
-    /// Returns the expiry time of the current row. A column such as `expires` states no unit, so it
-    /// must have the digits of a time in milliseconds.
+    /// Returns the expiry time of the current row. A column such as `expires` states no unit, so a
+    /// value in it is an error.
     fn expiry(&self) -> Result<Option<u64>, String> {
         let Rows { header, row, .. } = self;
         if let Some(column) = header.expiry {
@@ -90,10 +84,7 @@ impl<R: Read> Rows<R> {
         let mut cells = header.names.iter().zip(row);
         match cells.find(|(name, cell)| names_expiry(name) && !cell.trim().is_empty()) {
             None => Ok(None),
-            Some((name, cell)) => match parse_expiry(cell) {
-                Ok(Some(ms)) if ms.to_string().len() == EXPIRY_DIGITS => Ok(Some(ms)),
-                _ => Err(unknown_expiry(name)),
-            },
+            Some((name, _)) => Err(unknown_expiry(name)),
         }
     }
 

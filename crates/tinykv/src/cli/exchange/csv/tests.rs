@@ -1,7 +1,10 @@
 //! Tests for CSV export, and for importing the CSV dialects that spreadsheets and scripts produce.
 
 use super::*;
-use crate::cli::exchange::import::tests::{assert_rejected, pair, read};
+use crate::cli::exchange::{
+    TextFormat::Csv,
+    import::tests::{assert_rejected, pair, read},
+};
 
 const EXPIRY: u64 = 1_769_850_900_000;
 
@@ -39,7 +42,7 @@ fn formulas_are_escaped_and_round_trip() {
         z,1,1769850900000
         "#);
 
-    let (mut found, _, bad) = read(&text, Options::default());
+    let (mut found, _, bad) = read(&text, Csv, Options::default());
     assert_eq!(found.pop().unwrap().expire_at_ms, Some(EXPIRY));
     assert_eq!((found, bad), (pairs.to_vec(), None));
 }
@@ -64,8 +67,9 @@ fn accepts_common_csv_dialects() {
         ("key,note,value\nu1,\"a,\nb\",ada\nu2,,grace\n", "column \"note\""),
         ("Users, 2026\n\nkey;value\nu1;ada\nu2;grace\n", "Users, 2026"),
         ("key,value,expire_at_ms\nu1,ada,\nkey,value,expire_at_ms\nu2,grace,\n", "repeated header"),
+        ("\u{feff}key,value\nu1,ada\n\u{feff}key,value\nu2,grace\n", "repeated header"),
     ] {
-        let (pairs, warnings, bad) = read(text.as_bytes(), Options::default());
+        let (pairs, warnings, bad) = read(text.as_bytes(), Csv, Options::default());
         assert_eq!((pairs, bad), (vec![pair("u1", "ada"), pair("u2", "grace")], None), "{text:?}");
         let warnings: String = warnings.0.into_iter().map(|(_, text)| text).collect();
         assert!(
@@ -77,31 +81,34 @@ fn accepts_common_csv_dialects() {
 
 #[test]
 fn ambiguous_row_is_rejected_with_line_number() {
-    assert_rejected(&[
-        (b"\xef\xbb\xbfkey,value\na,1\nb\nc,1\n", 3, "no value cell"),
-        (b"key,value\r\n\r\na,\"1\r\n2\"\r\n\r\nb\r\n", 6, "no value cell"),
-        (b"key,value\ra,1\rb\r", 3, "no value cell"),
-        (b"a,1\nb,2\n", 1, "no header row"),
-        (b"Title\nid,name\n", 1, "\"Title\""),
-        (b"key,value,Value\n", 1, "twice"),
-        (b"key,value\na,1,500\n", 2, "cell 3 has no name"),
-        (b"key,value,,\na,1,500,\n", 2, "cell 3 has no name"),
-        (b"key,value\nbook,Dune,9780441172719\n", 2, "cell 3 has no name"),
-        (b"key,value\n,1\n", 2, "key must not be empty"),
-        (b"key,value\n\"a\",\"\"\"1\"\"\"\nb,\"x\nc,y\n", 3, "never closed"),
-        (b"key;value\na;\"x\nb;\"y\"\n", 2, "after a closing quote"),
-        (b"key, value\na, \"x\"\n", 2, "space"),
-        (b"key,value,expire_at_ms\na,1,1.76985E+12\n", 2, "rounded"),
-        (b"key,value,expire_at_ms\na,1,tomorrow\n", 2, "Unix milliseconds"),
-        (b"key,value,expire_at_ms\na,1,1769850900\n", 2, "before 2001"),
-        (b"key,value,expire_at_ms\na,1,0\n", 2, "before 2001"),
-        (b"key,value,expires\na,1,1769850900\n", 2, "from \"expires\""),
-        (b"key,value,expires\na,1,1769850900000000\n", 2, "from \"expires\""),
-        (b"key,note,value,TTL\na,,1,\nb,,1,60\n", 3, "from \"ttl\""),
-        (b"key,value,expire_at_ms\na,C:\\Users,\n", 2, "--literal"),
-        (b"key,value,expire_at_ms\na,C:\\bin\\new,\n", 2, "--literal"),
-        (b"key,value\na,\\x3d1+1\n", 2, "--escaped"),
-    ]);
+    assert_rejected(
+        Csv,
+        &[
+            (b"\xef\xbb\xbfkey,value\na,1\nb\nc,1\n", 3, "no value cell"),
+            (b"key,value\r\n\r\na,\"1\r\n2\"\r\n\r\nb\r\n", 6, "no value cell"),
+            (b"key,value\ra,1\rb\r", 3, "no value cell"),
+            (b"a,1\nb,2\n", 1, "no header row"),
+            (b"Title\nid,name\n", 1, "\"Title\""),
+            (b"key,value,Value\n", 1, "twice"),
+            (b"key,value\na,1,500\n", 2, "cell 3 has no name"),
+            (b"key,value,,\na,1,500,\n", 2, "cell 3 has no name"),
+            (b"key,value\nbook,Dune,9780441172719\n", 2, "cell 3 has no name"),
+            (b"key,value\n,1\n", 2, "key must not be empty"),
+            (b"key,value\n\"a\",\"\"\"1\"\"\"\nb,\"x\nc,y\n", 3, "never closed"),
+            (b"key;value\na;\"x\nb;\"y\"\n", 2, "after a closing quote"),
+            (b"key, value\na, \"x\"\n", 2, "space"),
+            (b"key,value,expire_at_ms\na,1,1.76985E+12\n", 2, "rounded"),
+            (b"key,value,expire_at_ms\na,1,tomorrow\n", 2, "Unix milliseconds"),
+            (b"key,value,expire_at_ms\na,1,1769850900\n", 2, "before 2001"),
+            (b"key,value,expire_at_ms\na,1,0\n", 2, "before 2001"),
+            (b"key,value,expires\na,1,1769850900\n", 2, "from \"expires\""),
+            (b"key,value,expires\na,1,1769850900000\n", 2, "from \"expires\""),
+            (b"key,note,value,TTL\na,,1,\nb,,1,60\n", 3, "from \"ttl\""),
+            (b"key,value,expire_at_ms\na,C:\\Users,\n", 2, "--literal"),
+            (b"key,value,expire_at_ms\na,C:\\bin\\new,\n", 2, "--literal"),
+            (b"key,value\na,\\x3d1+1\n", 2, "--escaped"),
+        ],
+    );
 }
 
 #[test]
@@ -116,7 +123,7 @@ fn escapes_are_decoded_only_under_the_columns_of_an_export_or_on_request() {
     ] {
         let text = format!("{header}\npath,C:\\new\\\\x64\n");
         let (pairs, warnings, bad) =
-            read(text.as_bytes(), Options { backslashes, ..Options::default() });
+            read(text.as_bytes(), Csv, Options { backslashes, ..Options::default() });
         assert_eq!((pairs, warnings.0, bad), (vec![pair("path", value)], vec![], None), "{header}");
     }
 }
@@ -125,11 +132,10 @@ fn escapes_are_decoded_only_under_the_columns_of_an_export_or_on_request() {
 fn expiry_times_are_found_in_any_column() {
     for text in [
         "Expire_At_Ms,key,value\n1769850900000.0,a,1\n",
-        "key,value,expires\na,1,1769850900000\n",
-        "key,Expires At,value\na,1769850900000,1\n",
+        "key,Expire at ms,value\na,1769850900000,1\n",
     ] {
         let expected = ExpiringPair { expire_at_ms: Some(EXPIRY), ..pair("a", "1") };
-        assert_eq!(read(text.as_bytes(), Options::default()).0, [expected], "{text:?}");
+        assert_eq!(read(text.as_bytes(), Csv, Options::default()).0, [expected], "{text:?}");
     }
 }
 
@@ -142,5 +148,5 @@ fn rows_resembling_blanks_or_headers_round_trip() {
         writer.write(pair).unwrap();
     }
     drop(writer);
-    assert_eq!(read(&text, Options { allows_empty_key: true, ..Options::default() }).0, pairs);
+    assert_eq!(read(&text, Csv, Options { allows_empty_key: true, ..Options::default() }).0, pairs);
 }

@@ -1,46 +1,13 @@
-//! Programs that were written against the first release. They stay as they are: what they use keeps its name, its type and
-//! what it does.
+//! Calls each basic method of the raw and the transactional client against an embedded cluster.
 
 use std::time::Duration;
 
-use client::{
-    AmbiguousWrites, CallOptions, Client, Direction, Options, Pair, StoreState, TimeToLive,
-};
-use tinykv::{ApiMode, Cf, Cluster, Db};
-use types::{Bytes, KeyRange};
-
-#[test]
-fn a_program_that_keeps_its_data_in_a_folder() -> tinykv::Result<()> {
-    let folder = tempfile::tempdir().unwrap();
-    let db = Db::open(folder.path())?;
-    db.put("a", "1")?;
-    db.put(vec![0, 255], Bytes::from_static(b"2"))?;
-    assert_eq!(db.get("a")?.as_deref(), Some(&b"1"[..]));
-    let swapped = db.compare_and_swap("a", Some("1".into()), Some("3".into()))?;
-    assert_eq!(swapped, (true, Some("1".into())));
-    assert_eq!(db.compare_and_swap("a", None, None)?, (false, Some("3".into())));
-    db.close()?;
-
-    let db = Db::builder()
-        .memory_limit(256 << 20)
-        .configure(|config| config.coprocessor.region_split_keys = 960_000)
-        .open(folder.path())?;
-    let all: Vec<(Bytes, Bytes)> = db.scan("", "", 10)?;
-    assert_eq!(all, [(vec![0, 255].into(), "2".into()), ("a".into(), "3".into())]);
-    db.delete("a")?;
-    db.delete_range("", "b")?;
-    assert_eq!(db.get([0, 255])?, None);
-    drop(db);
-
-    let folder = tempfile::tempdir().unwrap();
-    let db = Db::builder().with_ttl().open(folder.path())?;
-    db.put_for("soon gone", "1", 3600)?;
-    assert_eq!(db.get("soon gone")?.as_deref(), Some(&b"1"[..]));
-    Ok(())
-}
+use client::{AmbiguousWrites, Direction, Pair, StoreState, TimeToLive};
+use tinykv::{ApiMode, Cf, Cluster};
+use types::KeyRange;
 
 #[tokio::test]
-async fn a_program_that_tests_with_a_cluster() -> tinykv::Result<()> {
+async fn raw_calls_and_cluster_queries_return_what_was_stored() -> tinykv::Result<()> {
     let cluster = Cluster::builder()
         .stores(1)
         .schedulers(1)
@@ -52,16 +19,8 @@ async fn a_program_that_tests_with_a_cluster() -> tinykv::Result<()> {
         .await?;
     assert_eq!((cluster.endpoints().len(), cluster.stores().len()), (1, 1));
     assert_eq!(cluster.status_addresses().len(), 1);
-    // Every field is named: a new one would break such a program.
-    let options = Options {
-        call: CallOptions::default(),
-        connections_per_store: 1,
-        batch: Some(16),
-        connect_timeout: Duration::from_secs(5),
-        api_mode: None,
-        seed: Some(1),
-    };
-    let client = Client::connect(cluster.endpoints(), options).await?;
+
+    let client = cluster.client().await?;
     let raw = client
         .raw()
         .with_cf(Cf::Default)
@@ -96,7 +55,7 @@ async fn a_program_that_tests_with_a_cluster() -> tinykv::Result<()> {
 }
 
 #[tokio::test]
-async fn a_program_with_transactions() -> tinykv::Result<()> {
+async fn transactions_and_snapshots_read_what_was_committed() -> tinykv::Result<()> {
     let cluster = Cluster::builder().start().await?;
     let client = cluster.client().await?;
     let txns = client.txn().with_timeout(Duration::from_secs(20));

@@ -7,10 +7,10 @@ use client::{Direction, Error, Kind, Transaction, TxnClient};
 use types::{Bytes, Code, KeyRange, key::successor, limits};
 
 use super::{
-    CliError, Format,
-    data::{self, Op},
-    output::count,
+    op::{Op, scan_options},
+    print::{not_found, print_scan, report_swap, write_value},
 };
+use crate::cli::{CliError, Format, output::count};
 
 /// Executes a data command in `txn` and prints its result. Returns the number of keys read or
 /// written.
@@ -18,7 +18,7 @@ use super::{
 /// # Errors
 /// Returns an error if the transaction fails. Returns `Unsupported` for TTL commands, because they
 /// work only on raw keys.
-pub(super) async fn perform(
+pub(in crate::cli) async fn perform(
     op: &Op,
     txn: &mut Transaction,
     format: Format,
@@ -26,8 +26,8 @@ pub(super) async fn perform(
 ) -> Result<usize, CliError> {
     match op.clone() {
         Op::Get { key, bare } => {
-            let value = txn.get(key.clone()).await?.ok_or_else(|| data::not_found(&key))?;
-            data::write_value(out, format, &key, &value, bare)?;
+            let value = txn.get(key.clone()).await?.ok_or_else(|| not_found(&key))?;
+            write_value(out, format, &key, &value, bare)?;
             Ok(1)
         }
         Op::Put { key, value, ttl: None } => {
@@ -40,8 +40,8 @@ pub(super) async fn perform(
         }
         Op::DeleteRange { range } => Ok(txn.delete_range(range).await?),
         Op::Scan { range, limit, direction, keys_only } => {
-            let scanner = txn.scanner(data::scan_options(range, limit, direction, keys_only));
-            data::print_scan(scanner, keys_only, format, out).await
+            let scanner = txn.scanner(scan_options(range, limit, direction, keys_only));
+            print_scan(scanner, keys_only, format, out).await
         }
         Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. } => {
             Err(raw_only("transactional keys do not support a TTL"))
@@ -50,7 +50,7 @@ pub(super) async fn perform(
             // A pessimistic transaction must compare the latest value, not that of its snapshot.
             let previous = txn.get_for_update(key.clone()).await?;
             let previous = swap(txn, &key, previous, &expected, &new).await?;
-            data::report_swap(out, format, &key, previous == expected, previous.as_deref())
+            report_swap(out, format, &key, previous == expected, previous.as_deref())
         }
     }
 }
@@ -83,7 +83,7 @@ pub(super) async fn perform_autocommit(
                         swap(txn, key, previous, expected, new).await
                     })
                     .await?;
-                data::report_swap(out, format, key, previous == *expected, previous.as_deref())
+                report_swap(out, format, key, previous == *expected, previous.as_deref())
             }
             Op::DeleteRange { range } => {
                 let mut deleted = 0;
@@ -167,7 +167,7 @@ async fn delete_range(
 
 /// Commits `txn` and waits for its background work, so that no locks are left for other clients to
 /// resolve.
-pub(super) async fn commit(
+pub(in crate::cli) async fn commit(
     txn: Transaction,
     txns: &TxnClient,
 ) -> Result<Option<types::TimeStamp>, Error> {
