@@ -119,8 +119,3 @@ fn below_safe_point(since: TimeStamp, safe_point: TimeStamp) -> Error {
     );
     Error::refused(Code::BelowSafePoint, message)
 }
-
-/// Returns whether a feed has failed because GC may have removed the versions that it needs.
-pub fn is_below_safe_point(error: &Error) -> bool {
-    error.code() == Code::BelowSafePoint
-}

@@ -158,6 +158,7 @@ impl Default for Options {
 
 /// Cluster-wide settings that cannot change once they are set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterState {
     /// The API mode, which determines the requests that the cluster accepts.
     pub api_mode: ApiMode,

@@ -146,7 +146,7 @@ impl Cluster {
 
     async fn target(&self, context: &Context, deadline: Instant) -> Result<Target, Failure> {
         let client = self.client.get_or_try_init(|| self.connect()).await?;
-        let ClusterState { api_mode, key_mode: pinned } = self.state(client).await?;
+        let ClusterState { api_mode, key_mode: pinned, .. } = self.state(client).await?;
         let key_mode = match (context.mode, api_mode) {
             (Some(named), _) => named,
             (None, ApiMode::V1) => pinned.unwrap_or(KeyMode::Txn),

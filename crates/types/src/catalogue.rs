@@ -5,12 +5,9 @@
 //! regions, 6 for storage and disks, 8 for backups, and 9 for bugs. Every user-facing error carries
 //! a [`Code`]. `tinykv explain CODE` and the HTTP API print the entries.
 
-mod subcode;
 mod tag;
 
 use std::fmt;
-
-pub use subcode::Subcode;
 
 /// An entry in the error catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

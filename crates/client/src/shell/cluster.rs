@@ -30,6 +30,7 @@ const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MemberInfo {
     /// The member's name.
     pub name: String,
@@ -57,6 +58,7 @@ pub enum StoreState {
 
 /// The metadata of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StoreInfo {
     /// The store ID.
     pub id: StoreId,
@@ -79,6 +81,7 @@ pub struct StoreInfo {
 
 /// The statistics from a store's last heartbeat. All values are zero before the first heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StoreStats {
     /// The disk capacity in bytes.
     pub capacity: u64,
@@ -96,6 +99,7 @@ pub struct StoreStats {
 
 /// The scheduler's view of a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RegionInfo {
     /// The region metadata.
     pub region: Region,
@@ -109,6 +113,7 @@ pub struct RegionInfo {
 
 /// The cluster's feature level (see [`types::level`]), and the levels that its nodes support.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FeatureLevels {
     /// The cluster's current feature level.
     pub cluster: FeatureLevel,
@@ -120,6 +125,7 @@ pub struct FeatureLevels {
 
 /// The highest feature level that a store supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StoreLevel {
     /// The store ID.
     pub id: StoreId,
@@ -186,20 +192,6 @@ impl Client {
         self.inner.scheduler.get_members(pdpb::GetMembersRequest::default()).await
     }
 
-    /// Returns the IDs of the scheduler members that are still learners. Learners do not vote, so
-    /// they do not add fault tolerance.
-    ///
-    /// # Errors
-    /// Returns an error if no member responds.
-    pub async fn learner_members(&self) -> Result<Vec<u64>> {
-        match self.inner.scheduler.describe_members().await {
-            Ok(response) => Ok(response.learners),
-            // A scheduler without this RPC does not support multiple members.
-            Err(Error::Scheduler { code: Code::Unsupported, .. }) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Permanently removes a scheduler member. If that member is the leader, leadership is
     /// transferred first.
     ///
@@ -261,32 +253,11 @@ impl Client {
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn stores(&self) -> Result<Vec<StoreInfo>> {
-        Ok(self.all_stores().await?.into_iter().map(store).collect())
-    }
-
-    /// Returns a string for each store with the name and the version or commit of its binary. The
-    /// string is empty if the store does not report this information.
-    ///
-    /// # Errors
-    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
-    pub async fn store_binary_versions(&self) -> Result<BTreeMap<StoreId, String>> {
-        self.require_tinykv()?;
-        let mut versions = BTreeMap::new();
-        for store in self.all_stores().await? {
-            versions.insert(StoreId(store.id), store.git_hash);
-        }
-        Ok(versions)
-    }
-
-    fn all_stores(&self) -> BoxFuture<'_, Result<Vec<metapb::Store>>> {
-        Box::pin(async move {
-            let request =
-                pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-            let mut stores = self.inner.scheduler.get_all_stores(request).await?.stores;
-            stores.retain(|store| store.state() != metapb::StoreState::Tombstone);
-            stores.sort_unstable_by_key(|store| store.id);
-            Ok(stores)
-        })
+        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
+        let mut stores = self.inner.scheduler.get_all_stores(request).await?.stores;
+        stores.retain(|store| store.state() != metapb::StoreState::Tombstone);
+        stores.sort_unstable_by_key(|store| store.id);
+        Ok(stores.into_iter().map(store).collect())
     }
 
     /// Health-checks `stores` concurrently, and returns the unreachable ones with the reason for

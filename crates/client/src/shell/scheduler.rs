@@ -265,9 +265,7 @@ macro_rules! calls {
 calls! {
     get_members(GetMembersRequest) -> GetMembersResponse: "Returns the scheduler members and their leader.";
     is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse: "Returns whether the cluster has been bootstrapped.";
-    bootstrap(BootstrapRequest) -> BootstrapResponse: "Bootstraps a new cluster with its first store.";
     alloc_id(AllocIdRequest) -> AllocIdResponse: "Allocates cluster-wide unique IDs.";
-    put_store(PutStoreRequest) -> PutStoreResponse: "Registers a store or updates its metadata, such as its address.";
     get_store(GetStoreRequest) -> GetStoreResponse: "Returns a store's metadata and latest statistics.";
     get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse: "Returns all stores.";
     store_heartbeat(StoreHeartbeatRequest) -> StoreHeartbeatResponse: "Sends a store heartbeat.";

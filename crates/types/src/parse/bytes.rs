@@ -14,14 +14,6 @@ pub fn key(text: &str) -> Result<Vec<u8>, String> {
     })
 }
 
-/// Decodes pairs of hexadecimal digits, or returns `None` if the input is invalid.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit =
-        |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?)).collect()
-}
-
 /// Decodes the escape sequences in `text`: `\xNN`, three octal digits as in logs and protobuf's
 /// text format (`\000`), a lone `\0`, and C escapes such as `\n`.
 ///
