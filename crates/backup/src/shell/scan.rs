@@ -89,8 +89,8 @@ impl Scanner {
                 Err(error) => error,
             };
 
-            // A large response can also cause a timeout, so every retry asks for fewer pairs. Any
-            // other rejection is final, because the client has already tried smaller requests.
+            // A large response can also cause a timeout, so every retry asks for fewer pairs.
+            // `ResponseTooLarge` is final, because the client has already tried smaller requests.
             let is_smaller = self.pages.reduce_limit();
             if !is_smaller || error.code() != Code::EntryTooLarge {
                 budget.wait(error).await?;

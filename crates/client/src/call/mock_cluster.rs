@@ -60,6 +60,8 @@ pub(crate) struct MockCluster {
     /// The maximum number of pairs in a response. Larger responses are rejected, to simulate a
     /// store's response size limit.
     pub(crate) pairs_max: usize,
+    /// The code of the error for a response that exceeds `pairs_max`.
+    pub(crate) too_large_code: Code,
     /// The transactional (MVCC) data.
     pub(crate) txn_store: MockTxnStore,
     /// Delayed requests that have not reached the store yet.
@@ -100,6 +102,7 @@ impl MockCluster {
             in_flight_max: 0,
             next_region: 2,
             pairs_max: usize::MAX,
+            too_large_code: Code::ResponseTooLarge,
             txn_store: MockTxnStore::default(),
             late: Vec::new(),
             is_crashed: false,
@@ -468,7 +471,7 @@ impl MockCluster {
     fn pairs(&self, pairs: Vec<Pair>) -> Reply {
         if pairs.len() > self.pairs_max {
             let message = "response too large".to_owned();
-            return Err(StoreError::Refused { code: Code::InvalidRequest, message });
+            return Err(StoreError::Refused { code: self.too_large_code, message });
         }
         Ok(Response::Pairs(pairs))
     }

@@ -650,21 +650,23 @@ fn long_scans_are_paginated() {
 
 #[test]
 fn oversized_responses_are_retried_in_smaller_parts() {
-    let mut cluster = warm(&[]);
-    let all: Vec<Bytes> = (0..300).map(|i| format!("k{i:05}").into()).collect();
-    cluster.data = all.iter().map(|key| (key.clone(), "v".into())).collect();
-    cluster.pairs_max = 3;
-    for direction in [Direction::Forward, Direction::Reverse] {
-        assert_eq!(keys(cluster.run(scan("", "", 299, direction))).len(), 299);
+    for code in [Code::ResponseTooLarge, Code::ReadTimeout, Code::InvalidRequest] {
+        let mut cluster = warm(&[]);
+        let all: Vec<Bytes> = (0..300).map(|i| format!("k{i:05}").into()).collect();
+        cluster.data = all.iter().map(|key| (key.clone(), "v".into())).collect();
+        cluster.too_large_code = code;
+
+        cluster.pairs_max = 3;
+        for direction in [Direction::Forward, Direction::Reverse] {
+            assert_eq!(keys(cluster.run(scan("", "", 299, direction))).len(), 299);
+        }
+        assert_eq!(keys(cluster.run(Request::BatchGet { cf: CF, keys: all })).len(), 300);
+
+        cluster.pairs_max = 0;
+        assert_eq!(cluster.run(scan("", "", 299, Direction::Forward)).unwrap_err().code(), code);
+        let pair = Request::BatchGet { cf: CF, keys: vec!["k00000".into(), "k00001".into()] };
+        assert_eq!(cluster.run(pair).unwrap_err().code(), code);
     }
-    assert_eq!(keys(cluster.run(Request::BatchGet { cf: CF, keys: all })).len(), 300);
-    cluster.pairs_max = 0;
-    assert_eq!(
-        cluster.run(scan("", "", 299, Direction::Forward)).unwrap_err().code(),
-        Code::InvalidRequest
-    );
-    let pair = Request::BatchGet { cf: CF, keys: vec!["k00000".into(), "k00001".into()] };
-    assert_eq!(cluster.run(pair).unwrap_err().code(), Code::InvalidRequest);
 }
 
 #[test]

@@ -81,7 +81,7 @@ pub(super) async fn to_store(
     match result {
         Ok(response) if let Some(quota) = quota => Ok(quota.charge(response)),
         Ok(response) => Ok(Ok(response)),
-        // After the original error, the call would collect all pairs from smaller responses.
+        // With the store's own code, the call would collect all pairs from smaller responses.
         Err(SendError::Store(StoreError::Refused { code, message }))
             if is_bounded && may_be_too_large(code) =>
         {
