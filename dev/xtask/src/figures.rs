@@ -1,9 +1,10 @@
 //! `cargo xtask figures`: runs the benchmarks whose results the manual publishes.
 //!
 //! `catalog.rs` defines the figures, `tools.rs` runs the programs that measure them, and
-//! `results.rs` keeps each result with its commit. `pages.rs` generates the tables from those
-//! results. Only a full-scale run of a committed release build is ever published. The suite `gates`
-//! compares each figure with a fixed value in `floors.rs`, and never with an earlier result.
+//! `results.rs` keeps the latest result of each. `pages.rs` generates the tables from those results.
+//!
+//! Every full-scale run of a committed release build is published, whatever it shows. A figure that
+//! misses its value in `floors.rs` also fails the command, and is never measured again for that.
 
 mod catalog;
 mod floors;
@@ -25,7 +26,7 @@ use clap::{Args, builder::PossibleValuesParser};
 
 use self::{
     catalog::{Benchmark, Scale},
-    results::{Results, Values},
+    results::{Record, Results},
     tools::Tools,
 };
 use crate::{
@@ -79,66 +80,51 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
         });
     }
 
-    let commit = measured_commit(root)?;
-    let mut results = Results::read(&root.join(RESULTS))?;
-    let measured = for_each(&selected, |benchmark| {
-        let runs = (0..args.runs.get()).map(|_| tools.measure(benchmark));
-        let runs = runs.collect::<anyhow::Result<Vec<_>>>()?;
-        git::check_unchanged(root, &commit)?;
-        results.record(benchmark, commit.clone(), &runs)?;
-        results.write(&root.join(RESULTS))
-    });
-    measured.and(write_pages(root))
+    publish(root, &tools, &selected, args.runs)
 }
 
-/// Runs all benchmarks. Fails if a figure is missing, or misses its floor.
+/// Runs and publishes all benchmarks. Fails if a figure is missing, or misses its floor.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
-    let commit = measured_commit(root)?;
-    let tools = Tools { root, prebuilt: None };
     let benchmarks = catalog::all(Scale::Full);
-    let progress = programs::target_dir(root)?.join("passed-benchmarks.json");
-
-    check_all(root, &commit, &benchmarks, &progress, |benchmark| tools.measure(benchmark))?;
-    write_pages(root)?;
+    publish(root, &Tools { root, prebuilt: None }, &benchmarks, NonZeroUsize::MIN)?;
     Ok(Executed::new(
         benchmarks.len() as u64,
         format!("benchmarks that meet their floors, recorded in {RESULTS}"),
     ))
 }
 
-/// Compares each benchmark with its floors. Replaces the records only if all pass.
-///
-/// Until then, the file `progress` keeps the benchmarks that have passed. A retry skips those, unless
-/// the product or their command has changed, or they miss a raised floor.
-fn check_all(
+/// Measures each benchmark `runs` times at the checked-out commit, and publishes the medians.
+fn publish(
     root: &Path,
-    commit: &str,
+    tools: &Tools<'_>,
     benchmarks: &[Benchmark],
-    progress: &Path,
-    mut measure: impl FnMut(&Benchmark) -> anyhow::Result<Values>,
+    runs: NonZeroUsize,
+) -> anyhow::Result<()> {
+    let commit = measured_commit(root)?;
+    record_all(root, benchmarks, |benchmark| {
+        let runs = (0..runs.get()).map(|_| tools.measure(benchmark));
+        let runs = runs.collect::<anyhow::Result<Vec<_>>>()?;
+        git::check_unchanged(root, &commit)?;
+        Record::new(benchmark, &commit, &runs)
+    })
+}
+
+/// Saves each record and its tables before it judges the record, so a missed floor hides nothing.
+fn record_all(
+    root: &Path,
+    benchmarks: &[Benchmark],
+    mut measure: impl FnMut(&Benchmark) -> anyhow::Result<Record>,
 ) -> anyhow::Result<()> {
     let mut results = Results::read(&root.join(RESULTS))?;
-    let mut passed = if progress.exists() { Results::read(progress)? } else { Results::default() };
-
     for_each(benchmarks, |benchmark| {
-        if let Ok(record) = passed.get(benchmark.name)
-            && record.command == benchmark.command()
-            && git::has_same_product(root, &record.commit)
-            && results::misses(benchmark, &record.values)?.is_empty()
-        {
-            println!("passed in an earlier attempt at {}", record.commit);
-            return Ok(());
-        }
+        results.replace(benchmark, measure(benchmark)?);
+        results.write(&root.join(RESULTS))?;
+        write_pages(root)?;
 
-        let runs = results::check(benchmark, || measure(benchmark))?;
-        git::check_unchanged(root, commit)?;
-        passed.record(benchmark, commit.to_owned(), &runs)?;
-        passed.write(progress)
-    })?;
-
-    results.update(passed);
-    results.write(&root.join(RESULTS))?;
-    fs::remove_file(progress).with_context(|| format!("cannot remove {}", progress.display()))
+        let misses = pages::misses(benchmark, &results)?;
+        ensure!(misses.is_empty(), "{}", misses.join(" "));
+        Ok(())
+    })
 }
 
 /// Returns a message for each page whose tables differ from the recorded results.

@@ -15,7 +15,7 @@ pub(super) enum Scale {
 pub(super) struct Benchmark {
     pub name: &'static str,
     pub tool: Tool,
-    /// The arguments other than paths and the output format.
+    /// The arguments other than paths, the stage and the output format.
     pub arguments: String,
     /// The cells of the benchmark's table, row by row.
     pub figures: Vec<Figure>,
@@ -23,8 +23,9 @@ pub(super) struct Benchmark {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Tool {
-    Gates,
-    GatesWithEtcd,
+    /// The stage of `release-bench` that has the name of the benchmark.
+    Stage,
+    StageWithEtcd,
     GoBench,
     Chaos,
     Python,
@@ -69,14 +70,14 @@ const fn unit(suffix: &'static str) -> Unit {
 /// The label, key and unit of a row or a column.
 type Line<'a> = (&'static str, &'a str, Unit);
 
-/// The stages of `tinykv bench gates` that have published figures.
+/// The stages of `release-bench`, and their figures.
 #[rustfmt::skip]
 const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
-    ("puts", Tool::GatesWithEtcd, &[
+    ("puts", Tool::StageWithEtcd, &[
         ("p50 with one client", "puts.p50_ratio", RATIO),
         ("p99 at half of etcd's capacity", "puts.p99_ratio_at_half_of_etcd", RATIO),
     ]),
-    ("storage", Tool::Gates, &[
+    ("storage", Tool::Stage, &[
         ("Load: write amplification", "storage.load_amplification", RATIO),
         ("Load: disk usage relative to live data", "storage.load_disk_ratio", RATIO),
         ("Load: throughput", "storage.load_per_s", unit(" puts/s")),
@@ -86,58 +87,58 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
         ("Disk usage after the deletion", "storage.deleted_disk_mib", unit(" MiB")),
         ("Peak resident memory", "storage.peak_mib", unit(" MiB")),
     ]),
-    ("backup", Tool::Gates, &[
+    ("backup", Tool::Stage, &[
         ("Backup throughput", "backup.mb_per_s", unit(" MB/s")),
         ("Put p99 latency during a backup, relative to none", "backup.p99_ratio", RATIO),
         ("Restore throughput", "backup.restore_mb_per_s", unit(" MB/s")),
     ]),
-    ("serializable", Tool::Gates, &[
+    ("serializable", Tool::Stage, &[
         ("Throughput", "serializable.throughput_ratio", RATIO),
         ("CPU", "serializable.cpu_ratio", RATIO),
     ]),
-    ("idle", Tool::Gates, &[
+    ("idle", Tool::Stage, &[
         ("Memory per idle replica", "idle.kib_per_replica", unit(" KiB")),
         ("Idle CPU of all stores, as a share of one core", "idle.cpu_percent", unit("%")),
         ("First read after `kill -9` of all stores", "idle.first_read_s", unit(" s")),
     ]),
-    ("idle-writes", Tool::Gates, &[
+    ("idle-writes", Tool::Stage, &[
         ("Disk writes per store and minute", "idle_writes.kib_per_minute",
             Unit { can_be_zero: true, ..unit(" KiB") }),
     ]),
-    ("replica", Tool::Gates, &[
+    ("replica", Tool::Stage, &[
         ("Transfer throughput", "replica.mb_per_s", unit(" MB/s")),
         ("Put p99 latency during the move, relative to none", "replica.p99_ratio", RATIO),
     ]),
-    ("watches", Tool::Gates, &[
+    ("watches", Tool::Stage, &[
         ("Watch of 1,000 regions: commit to watcher, p50",
             "watches.p50_ms_1000_regions", unit(" ms")),
         ("Idle watch of 5,000 regions: added CPU of client and servers", "watches.idle_cores",
             Unit { can_be_zero: true, ..unit(" cores") }),
     ]),
-    ("watchers", Tool::Gates, &[
+    ("watchers", Tool::Stage, &[
         ("10,000 HTTP watchers: peak memory of the scheduler", "watchers.peak_mib", unit(" MiB")),
         ("10,000 HTTP watchers: commit to the last one", "watchers.last_ms",
             Unit { divisor: 1e3, ..unit(" s") }),
     ]),
-    ("changes", Tool::Gates, &[
+    ("changes", Tool::Stage, &[
         ("Largest lag of the backup's checkpoint", "changes.lag_s", unit(" s")),
         ("Write throughput relative to a cluster without a backup",
             "changes.throughput_ratio", RATIO),
     ]),
-    ("neighbors", Tool::Gates, &[
+    ("neighbors", Tool::Stage, &[
         ("Peak memory of the store", "neighbors.peak_mib",
             Unit { divisor: 1024.0, ..unit(" GiB") }),
         // The p99 of an idle store varies severalfold between runs, and would dominate a ratio.
         ("Get p99 latency", "neighbors.gets_p99_ms", unit(" ms")),
         ("Put p99 latency", "neighbors.puts_p99_ms", unit(" ms")),
     ]),
-    ("tls", Tool::Gates, &[
+    ("tls", Tool::Stage, &[
         ("TLS: gets", "tls.gets.throughput_ratio", RATIO),
         ("TLS: batched gets", "tls.batched_gets.throughput_ratio", RATIO),
         ("TLS: puts", "tls.puts.throughput_ratio", RATIO),
         ("TLS: batched puts", "tls.batched_puts.throughput_ratio", RATIO),
     ]),
-    ("encryption", Tool::Gates, &[
+    ("encryption", Tool::Stage, &[
         ("Encryption at rest: gets that exceed the cache",
             "encryption.uncached_gets.throughput_ratio", RATIO),
         ("Encryption at rest: puts", "encryption.puts.throughput_ratio", RATIO),
@@ -157,8 +158,7 @@ pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
     ];
     benchmarks.extend(failovers(scale));
     for &(name, tool, rows) in STAGES {
-        let arguments =
-            format!("{name} {}{}", scale.rounds(), scale.pick("", " --scale-down 1000"));
+        let arguments = format!("{}{}", scale.rounds(), scale.pick("", " --scale-down 1000"));
         benchmarks.push(Benchmark { name, tool, arguments, figures: list(rows) });
     }
     benchmarks
@@ -187,7 +187,7 @@ fn cold_reads(scale: Scale) -> Benchmark {
         ("Half gets and half updates, 32 clients", "mixed", RATIO),
     ]);
     let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(800_000, 10_000));
-    let tool = Tool::Disk("tests/clients/disk_bench.py");
+    let tool = Tool::Disk("dev/bench/disk_bench.py");
     Benchmark { name: "cold-reads", tool, arguments, figures }
 }
 
@@ -202,7 +202,7 @@ fn overwrites(scale: Scale) -> Benchmark {
         figures.extend(grid(&[(row, key)], &columns));
     }
     let arguments = scale.pick("--seconds 300 --rows 200000", "--seconds 10 --rows 10000").into();
-    let tool = Tool::Disk("tests/clients/overwrite_bench.py");
+    let tool = Tool::Disk("dev/bench/overwrite_bench.py");
     Benchmark { name: "overwrites", tool, arguments, figures }
 }
 
@@ -215,7 +215,7 @@ fn growth(scale: Scale) -> Benchmark {
     ];
     let columns = [("6 stores", ".6", RATIO), ("12 stores", ".12", RATIO)];
     let arguments = scale.pick("--seconds 90 --rows 200000", "--seconds 10 --rows 10000").into();
-    let tool = Tool::Disk("tests/clients/growth_bench.py");
+    let tool = Tool::Disk("dev/bench/growth_bench.py");
     Benchmark { name: "growth", tool, arguments, figures: grid(&rows, &columns) }
 }
 
@@ -320,26 +320,6 @@ impl Scale {
     /// Returns the options of a comparison. Rounds of one second differ by up to 40%.
     fn rounds(self) -> &'static str {
         self.pick("--rounds 5 --seconds 3", "--rounds 1 --seconds 0.5")
-    }
-}
-
-impl Benchmark {
-    /// Returns the command as the manual shows it.
-    pub(super) fn command(&self) -> String {
-        format!("{} {}", self.tool.name(), self.arguments)
-    }
-}
-
-impl Tool {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Tool::Gates | Tool::GatesWithEtcd => "tinykv bench gates",
-            Tool::GoBench => "go-bench",
-            Tool::Chaos => "chaos",
-            Tool::Python => "tests/clients/python_bench.py",
-            Tool::Scans => "tests/clients/scan_bench.py",
-            Tool::Disk(script) => script,
-        }
     }
 }
 

@@ -1,24 +1,22 @@
 //! The worst value that each figure may have, and the reason for it.
 //!
-//! No command writes this file, and no gate depends on a recorded result. Losses therefore add up
+//! No command writes this file, and no floor depends on a recorded result. Losses therefore add up
 //! across releases, instead of each release starting with a new margin. To accept a loss, change the
 //! value and its reason in a commit of their own.
 
-use self::Gate::{AtLeast, AtMost, Report};
+use self::Floor::{AtLeast, AtMost, Report};
 
 /// The values that pass, in the published unit.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Gate {
+pub(super) enum Floor {
     AtLeast(f64),
     AtMost(f64),
     /// The figure is published, but any value passes.
     Report,
 }
 
-// Each margin starts from the better result of 0.3.0 and 0.4.0, or of two records if the
-// benchmark is newer. It is rounded outwards to two digits.
-const RATIO: &str = "25% from the better of 0.3.0 and 0.4.0.";
-const COLD: &str = "25% from the better of two records with the current method.";
+// Each margin starts from a reference measurement, and is rounded outwards to two digits.
+const RATIO: &str = "A margin of 25%, because the figure depends little on the machine's speed.";
 const SPEED: &str = "A factor of two, by which the speed of a shared machine varies.";
 const LIGHT: &str = "A factor of two. The figure is a ratio of two short latencies.";
 const TAIL: &str = "A factor of three, because a tail latency rests on a few requests.";
@@ -28,18 +26,18 @@ const STEADY: &str =
 const GROWTH: &str = "Each doubling must give 1.7 times the reads, and 1.6 times the writes.";
 const CONTROL: &str = "The figure shows the drift of a cluster that does not grow.";
 const PEER: &str = "The figure measures another product.";
-const SURGE: &str = "Successive records differ severalfold, so meeting a floor would be luck.";
+const SURGE: &str = "Successive runs differ severalfold, so meeting a floor would be luck.";
 
-/// A figure's name, its gate and the reason.
-type Floor = (&'static str, Gate, &'static str);
+/// A figure's name, its floor and the reason.
+type Entry = (&'static str, Floor, &'static str);
 
 /// The floors of each benchmark.
 #[rustfmt::skip]
-pub(super) const FLOORS: &[(&str, &[Floor])] = &[
+pub(super) const FLOORS: &[(&str, &[Entry])] = &[
     ("backup", &[
         ("Backup throughput", AtLeast(35.0), SPEED),
         ("Put p99 latency during a backup, relative to none", AtMost(15.0),
-            "Twice the 7.6 of 0.4.0, and below the 16.7 that 0.3.0 measured without the pacer."),
+            "A factor of two. A wider margin would also pass a store without the disk pacer."),
         ("Restore throughput", AtLeast(52.0), SPEED),
     ]),
     ("changes", &[
@@ -47,10 +45,10 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
         ("Write throughput relative to a cluster without a backup", AtLeast(0.62), RATIO),
     ]),
     ("cold-reads", &[
-        ("Gets of 50 keys, one client", AtLeast(12.0), COLD),
-        ("Gets, 32 clients", AtLeast(0.6), COLD),
-        ("Gets, one client", AtLeast(0.55), COLD),
-        ("Half gets and half updates, 32 clients", AtLeast(0.78), COLD),
+        ("Gets of 50 keys, one client", AtLeast(12.0), RATIO),
+        ("Gets, 32 clients", AtLeast(0.6), RATIO),
+        ("Gets, one client", AtLeast(0.55), RATIO),
+        ("Half gets and half updates, 32 clients", AtLeast(0.78), RATIO),
     ]),
     ("encryption", &[
         ("Encryption at rest: gets that exceed the cache", AtLeast(0.76), RATIO),
@@ -79,9 +77,8 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
         ("Transactions that read 10 keys: Throughput, 1,000 regions", AtLeast(0.56), RATIO),
         ("Transactions that write 10 keys: CPU, 1 region", AtMost(1.1), RATIO),
         ("Transactions that write 10 keys: CPU, 1,000 regions", AtMost(3.3),
-            "Just above the worst of three records, which range from 2.2 to 3.2 without a trend."),
-        ("Transactions that write 10 keys: Throughput, 1 region", AtLeast(0.9),
-            "25% from 0.3.0. The figure fell from 1.21 to 0.97 in 0.4.0, which used most of that."),
+            "A margin of 50%, by which this figure varies between runs."),
+        ("Transactions that write 10 keys: Throughput, 1 region", AtLeast(0.9), RATIO),
         ("Transactions that write 10 keys: Throughput, 1,000 regions", AtLeast(0.27), RATIO),
         ("Transfers between 2 keys: CPU, 1 region", AtMost(0.33), RATIO),
         ("Transfers between 2 keys: CPU, 1,000 regions", AtMost(1.3), RATIO),
@@ -105,7 +102,7 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
     ]),
     ("idle-writes", &[
         ("Disk writes per store and minute", AtMost(75.0),
-            "50 KiB above 0.4.0. A few one-time writes can double so small a value."),
+            "A margin of 50 KiB. A few one-time writes can double so small a value."),
     ]),
     ("neighbors", &[
         ("Get p99 latency", AtMost(34.0), TAIL),
@@ -177,8 +174,7 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
         ("Overwrite: disk usage relative to live data", AtMost(1.6), RATIO),
         ("Overwrite: throughput", AtLeast(9500.0), SPEED),
         ("Overwrite: write amplification", AtMost(6.5), RATIO),
-        ("Peak resident memory", AtMost(200.0),
-            "25% from 0.4.0. The 128 MiB of 0.3.0 were measured at a much lower write rate."),
+        ("Peak resident memory", AtMost(200.0), RATIO),
     ]),
     ("store-failover", &[
         ("Write outage after `kill -9` of the leader's store: p50", AtMost(1.5), OUTAGE),
@@ -196,25 +192,15 @@ pub(super) const FLOORS: &[(&str, &[Floor])] = &[
     ]),
     ("watches", &[
         ("Idle watch of 5,000 regions: added CPU of client and servers", AtMost(0.024),
-            "0.02 cores above 0.3.0. A factor means nothing so near zero."),
+            "A margin of 0.02 cores. A factor means nothing so near zero."),
         ("Watch of 1,000 regions: commit to watcher, p50", AtMost(34.0), SPEED),
     ]),
 ];
 
-/// Returns the gate of a figure, and its reason.
-pub(super) fn find(benchmark: &str, figure: &str) -> (Gate, &'static str) {
-    let mut floors = FLOORS.iter().filter(|it| it.0 == benchmark).flat_map(|it| it.1);
-    let floor = floors.find(|floor| floor.0 == figure);
-    let &(_, gate, reason) = floor.unwrap_or_else(|| panic!("{benchmark}: {figure} has no floor"));
-    (gate, reason)
-}
-
-impl Gate {
-    pub(super) fn accepts(self, value: f64) -> bool {
-        match self {
-            AtLeast(min) => value >= min,
-            AtMost(max) => value <= max,
-            Report => true,
-        }
-    }
+/// Returns the floor of a figure, and its reason.
+pub(super) fn find(benchmark: &str, figure: &str) -> (Floor, &'static str) {
+    let mut entries = FLOORS.iter().filter(|it| it.0 == benchmark).flat_map(|it| it.1);
+    let entry = entries.find(|entry| entry.0 == figure);
+    let &(_, floor, reason) = entry.unwrap_or_else(|| panic!("{benchmark}: {figure} has no floor"));
+    (floor, reason)
 }

@@ -2,16 +2,16 @@
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
 //! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`],
-//! `floors` for their floors, and `growth-chart` for a bar chart of the benchmark `growth`.
+//! and `growth-chart` for a bar chart of the benchmark `growth`.
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 
 use super::{
     RESULTS,
     catalog::{self, Benchmark, Figure, Scale},
-    floors::{self, Gate},
+    floors::{self, Floor},
     results::{Record, Results},
 };
 
@@ -49,7 +49,6 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
         let (_, tail) = rest.split_once(END).with_context(|| format!("{names} lacks {END}"))?;
         let table = match names {
             "headlines" => headlines(results)?,
-            "floors" => headline_floors()?,
             "growth-chart" => growth_chart(results)?,
             _ => table(names, results)?,
         };
@@ -58,41 +57,74 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Returns the table that a marker selects, followed by the method of each benchmark.
+/// Describes each figure of `benchmark` that misses its floor, in one sentence.
+pub(super) fn misses(benchmark: &Benchmark, results: &Results) -> anyhow::Result<Vec<String>> {
+    let mut misses = Vec::new();
+    for figure in &benchmark.figures {
+        let (value, _) = results.latest(benchmark, figure)?;
+        let limit = match floors::find(benchmark.name, &figure.name()).0 {
+            Floor::AtLeast(min) if value < min => format!("at least {min}"),
+            Floor::AtMost(max) if value > max => format!("at most {max}"),
+            _ => continue,
+        };
+        let suffix = figure.unit.suffix;
+        misses.push(format!("\"{}\" misses its floor of {limit}{suffix}.", figure.name()));
+    }
+    Ok(misses)
+}
+
+/// Returns the table that a marker selects, followed by the methods and the missed floors.
 fn table(names: &str, results: &Results) -> anyhow::Result<String> {
     let mut header = Vec::new();
     let mut body = String::new();
-    let mut methods = String::new();
+    let mut notes = Vec::new();
 
     for name in names.split(' ') {
-        let record = results.get(name)?;
-        for row in find(name)?.figures.chunk_by(|a, b| a.row == b.row) {
+        let benchmark = find(name)?;
+        let records = results.records(&benchmark);
+        let has_one_release = records.iter().all(|record| record.release == records[0].release);
+
+        for row in benchmark.figures.chunk_by(|a, b| a.row == b.row) {
             let columns: Vec<_> = row.iter().map(|it| it.column.unwrap_or("Result")).collect();
             ensure!(header.is_empty() || header == columns, "{names} have different columns");
             header = columns;
 
             body += &format!("| {} |", row[0].row);
             for figure in row {
-                body += &format!(" {} |", cell(record, figure)?);
+                let (value, record) = results.latest(&benchmark, figure)?;
+                body += &format!(" {}", cell(value, figure));
+                if !has_one_release {
+                    body += &format!(" ({})", record.release);
+                }
+                body += " |";
             }
             body += "\n";
         }
 
-        let Record { commit, cores, command, runs, .. } = record;
-        let median = if *runs > 1 { format!(", the median of {runs} runs") } else { String::new() };
-        methods += &format!("- Commit {commit}, {cores} cores: `{command}`{median}\n");
+        notes.extend(records.iter().map(|record| method(name, record)));
+        notes.extend(misses(&benchmark, results)?);
     }
 
+    notes.dedup();
+    let notes: String = notes.iter().map(|note| format!("- {note}\n")).collect();
     let rule = "---|".repeat(header.len() + 1);
-    Ok(format!("| Measurement | {} |\n|{rule}\n{body}\n{methods}", header.join(" | ")))
+    Ok(format!("| Measurement | {} |\n|{rule}\n{body}\n{notes}", header.join(" | ")))
+}
+
+fn method(benchmark: &str, record: &Record) -> String {
+    let Record { release, cores, arguments, runs, .. } = record;
+    let median = if *runs > 1 { format!(", the median of {runs} runs") } else { String::new() };
+    format!("Release {release}, {cores} cores: benchmark `{benchmark}` with `{arguments}`{median}.")
 }
 
 fn headlines(results: &Results) -> anyhow::Result<String> {
-    let mut table = "| Beside | Workload | Throughput |\n|---|---|---|\n".to_owned();
+    let mut table = "| Beside | Workload | Throughput | Release |\n|---|---|---|---|\n".to_owned();
     for (mut peer, name, column) in HEADLINES {
-        for figure in find(name)?.figures.iter().filter(|figure| figure.column == column) {
+        let benchmark = find(name)?;
+        for figure in benchmark.figures.iter().filter(|figure| figure.column == column) {
+            let (value, Record { release, .. }) = results.latest(&benchmark, figure)?;
             table +=
-                &format!("| {peer} | {} | {} |\n", figure.row, cell(results.get(name)?, figure)?);
+                &format!("| {peer} | {} | {} | {release} |\n", figure.row, cell(value, figure));
             peer = "";
         }
     }
@@ -107,31 +139,16 @@ fn growth_chart(results: &Results) -> anyhow::Result<String> {
     };
 
     let mut chart = "```text\n".to_owned();
-    let figures = find("growth")?.figures;
-    for row in figures.chunk_by(|a, b| a.row == b.row).filter(|it| !it[0].row.ends_with("control"))
-    {
+    let growth = find("growth")?;
+    let rows = growth.figures.chunk_by(|a, b| a.row == b.row);
+    for row in rows.filter(|it| !it[0].row.ends_with("control")) {
         chart += &line(row[0].row, "3 stores", 1.0);
         for figure in row {
-            let ratio = results.get("growth")?.value(figure)?;
+            let (ratio, _) = results.latest(&growth, figure)?;
             chart += &line("", figure.column.unwrap_or_default(), ratio);
         }
     }
     Ok(chart + "```\n")
-}
-
-fn headline_floors() -> anyhow::Result<String> {
-    let mut table = "| Beside | Workload | Floor | Reason |\n|---|---|---|---|\n".to_owned();
-    for (mut peer, name, column) in HEADLINES {
-        for figure in find(name)?.figures.iter().filter(|figure| figure.column == column) {
-            let (Gate::AtLeast(min), reason) = floors::find(name, &figure.name()) else {
-                bail!("the headline figure \"{}\" has no floor", figure.name());
-            };
-            table +=
-                &format!("| {peer} | {} | {min}{} | {reason} |\n", figure.row, figure.unit.suffix);
-            peer = "";
-        }
-    }
-    Ok(table)
 }
 
 fn find(name: &str) -> anyhow::Result<Benchmark> {
@@ -139,8 +156,8 @@ fn find(name: &str) -> anyhow::Result<Benchmark> {
     found.with_context(|| format!("no benchmark is called {name}"))
 }
 
-fn cell(record: &Record, figure: &Figure) -> anyhow::Result<String> {
-    Ok(number(record.value(figure)?) + figure.unit.suffix)
+fn cell(value: f64, figure: &Figure) -> String {
+    number(value) + figure.unit.suffix
 }
 
 /// Formats a value with few decimals, because further digits would be noise.

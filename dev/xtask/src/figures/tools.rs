@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     clients::{copy_dir, interpreter, venv},
-    programs::{self, BUILD_TIMEOUT, Engine, PYTHON_MODULE},
-    run::{Command, cache, stream, with_timeout},
+    programs::{self, BUILD_TIMEOUT, PYTHON_MODULE},
+    run::{Command, cache, cargo, stream, with_timeout},
     tidb,
 };
 
@@ -25,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The pip requirement for the baseline of the Python table, whose header names the version.
 const PYTHON_BASELINE: &str = "tikv-client==0.0.4";
+
+/// The package in `dev/bench`, and its binary.
+const RELEASE_BENCH: &str = "release-bench";
 
 /// Runs benchmarks.
 pub(super) struct Tools<'a> {
@@ -36,28 +39,28 @@ pub(super) struct Tools<'a> {
 impl Tools<'_> {
     /// Runs a benchmark, and returns a value for each of its figures.
     pub(super) fn measure(&self, benchmark: &Benchmark) -> anyhow::Result<Values> {
-        let mut command = self.command(benchmark.tool)?;
+        let mut command = self.command(benchmark)?;
         command.current_dir(self.root).env("PYTHONDONTWRITEBYTECODE", "1");
         parse(benchmark, &stream(command.args(benchmark.arguments.split(' ')))?)
     }
 
-    fn command(&self, tool: Tool) -> anyhow::Result<Command> {
+    fn command(&self, benchmark: &Benchmark) -> anyhow::Result<Command> {
         let root = self.root;
-        let tinykv = self.program("tinykv", || programs::build_tinykv(root, Engine::Default))?;
+        let tinykv = self.program("tinykv", || programs::build_tinykv(root))?;
         let etcd = || self.go("etcd", "go-bench/etcd", "go.etcd.io/etcd/server/v3");
+        // The scripts start their clusters with `cluster.py`.
+        let helpers = root.join("tests/clients");
 
         let mut command;
-        match tool {
-            Tool::Gates => {
-                command = with_timeout(TIMEOUT, tinykv);
-                command.args(["bench", "gates", "-o", "json"]);
-            }
-            Tool::GatesWithEtcd => {
-                // The stage starts the first etcd in PATH, which must be the pinned version.
-                let mut path = vec![etcd()?.with_file_name("")];
-                path.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
-                command = self.command(Tool::Gates)?;
-                command.env("PATH", env::join_paths(path)?);
+        match benchmark.tool {
+            Tool::Stage | Tool::StageWithEtcd => {
+                let program = self.program(RELEASE_BENCH, || build_release_bench(root))?;
+                command = with_timeout(TIMEOUT, program);
+                command.arg("--tinykv").arg(tinykv);
+                if matches!(benchmark.tool, Tool::StageWithEtcd) {
+                    command.arg("--etcd").arg(etcd()?);
+                }
+                command.args(["stage", benchmark.name]);
             }
             Tool::GoBench => {
                 command = with_timeout(TIMEOUT, self.go("go-bench", "go-bench", ".")?);
@@ -70,17 +73,19 @@ impl Tools<'_> {
             }
             Tool::Python => {
                 command = with_timeout(TIMEOUT, venv(&cache("clients")?, PYTHON_BASELINE)?);
-                command.env("PYTHONPATH", self.python_path()?).arg(tool.name()).arg(tinykv);
+                command.env("PYTHONPATH", env::join_paths([self.python_path()?, helpers])?);
+                command.arg("dev/bench/python_bench.py").arg(tinykv);
             }
-            Tool::Disk(_) => {
+            Tool::Disk(script) => {
                 command = with_timeout(TIMEOUT, venv(&cache("clients")?, "mfusepy==3.2.0")?);
-                command.arg(tool.name()).arg(tinykv);
+                command.env("PYTHONPATH", helpers).arg(script).arg(tinykv);
             }
             Tool::Scans => {
                 let tidb =
                     env::var_os(tidb::SERVER).context("set TIDB to the path of tidb-server")?;
                 command = with_timeout(TIMEOUT, interpreter()?);
-                command.arg(tool.name()).arg(tinykv).arg(path::absolute(tidb)?);
+                command.env("PYTHONPATH", helpers).arg("dev/bench/scan_bench.py");
+                command.arg(tinykv).arg(path::absolute(tidb)?);
             }
         }
         Ok(command)
@@ -118,23 +123,20 @@ impl Tools<'_> {
     }
 }
 
+fn build_release_bench(root: &Path) -> anyhow::Result<PathBuf> {
+    stream(cargo(root, BUILD_TIMEOUT).args(["build", "--release", "-p", RELEASE_BENCH]))?;
+    Ok(programs::target_dir(root)?.join("release").join(RELEASE_BENCH))
+}
+
 /// Reads every figure of `benchmark` from the JSON report that ends the output of its tool.
 pub(super) fn parse(benchmark: &Benchmark, output: &str) -> anyhow::Result<Values> {
     let start = output.rfind("\n{").unwrap_or(0);
     let report: Value = serde_json::from_str(&output[start..]).context("invalid JSON report")?;
-    let figures = match benchmark.tool {
-        Tool::Gates | Tool::GatesWithEtcd => {
-            // The other tools exit with an error instead.
-            ensure!(report["failures"] == 0, "{} requests or stores failed", report["failures"]);
-            &report["figures"]
-        }
-        Tool::GoBench | Tool::Python | Tool::Scans | Tool::Disk(_) => &report["figures"],
-        Tool::Chaos => &report,
-    };
+    let figures = if matches!(benchmark.tool, Tool::Chaos) { &report } else { &report["figures"] };
 
     let mut values = Values::new();
     for figure in &benchmark.figures {
-        // A cost of zero would pass its gate, but only means that the tool measured nothing.
+        // A cost of zero would meet its floor, but only means that the tool measured nothing.
         let can_be_zero = figure.unit.can_be_zero;
         let value = figures[&figure.key].as_f64().filter(|value| *value > 0.0 || can_be_zero);
         let value = value.with_context(|| format!("{} was not measured", figure.key))?;
