@@ -12,6 +12,7 @@ use std::{
 
 use proto::{
     errorpb, internal,
+    internal::members_server::{Members, MembersServer},
     internal::placement_server::{Placement, PlacementServer},
     kvrpcpb as pb, metapb, pdpb,
     pdpb::pd_server::{Pd, PdServer},
@@ -115,6 +116,7 @@ impl Cluster {
                 Scheduler { world: world.clone(), timestamp_requests: timestamp_requests.clone() };
             let router = Server::builder()
                 .add_service(PdServer::new(scheduler.clone()))
+                .add_service(MembersServer::new(scheduler.clone()))
                 .add_service(PlacementServer::new(scheduler));
             running.push(Some(serve(listener, router)));
         }
@@ -442,6 +444,17 @@ impl Pd for Scheduler {
         // The stream ends when the test drops the sender.
         let until = async move { while broken.changed().await.is_ok() {} };
         Ok(Response::new(Box::pin(futures_util::StreamExt::take_until(responses, Box::pin(until)))))
+    }
+}
+
+impl Members for Scheduler {
+    /// Every member except the first is a learner.
+    async fn introduce(
+        &self,
+        _: Request<internal::IntroduceRequest>,
+    ) -> RpcResult<internal::IntroduceResponse> {
+        let learners = (2..).take(self.world.lock().schedulers.len() - 1).collect();
+        Ok(Response::new(internal::IntroduceResponse { learners, ..Default::default() }))
     }
 }
 

@@ -370,7 +370,8 @@ async fn one_live_scheduler_member_is_enough() {
     for client in [client, single_endpoint] {
         // The second client was given one endpoint, and must have discovered the other member
         // through `GetMembers`.
-        assert_eq!(client.members().await.unwrap().len(), 2);
+        let members = client.members().await.unwrap();
+        assert_eq!(Vec::from_iter(members.iter().map(|member| member.is_learner)), [false, true]);
         assert!(client.timestamp().await.is_ok());
         assert_eq!(client.raw().get("b").await, Ok(None));
     }
