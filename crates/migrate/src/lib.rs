@@ -66,8 +66,11 @@ pub fn run(fs: &Arc<dyn Fs>, dir: &mut LockedDir, options: &Options) -> Result<(
     if is_rocksdb(dir.path(), dir.format())? {
         conversion::run(&**fs, dir.path(), options)?;
     } else {
-        let engine = EngineDir::new(Arc::clone(fs), &dir.path().join(ENGINE_DIR), options);
-        migrate_engine(&engine, dir, options)?;
+        // The engine uses absolute paths. A file guard would take another spelling of the manifest's
+        // path for a second file, and report the engine's changes as foreign.
+        let path = std::path::absolute(dir.path().join(ENGINE_DIR));
+        let path = path.map_err(|error| Error::io("migration", dir.path(), error))?;
+        migrate_engine(&EngineDir::new(Arc::clone(fs), &path, options), dir, options)?;
     }
     dir.raise_format(STORE_FORMAT)
 }

@@ -1,11 +1,19 @@
 //! Migrates directories that released binaries wrote. The crate `tinykv` compares their scans with
 //! those of the releases.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use disk::Error;
+use disk::{Error, Kind, data_dir::LockedDir};
 use encryption::MasterKeys;
-use runtime::real::RealFs;
+use engine::{Options, contract::disk::write_numbered};
+use runtime::{
+    file_guard::{self, FileGuard},
+    real::{AnchoredFs, RealFs},
+};
 
 use crate::{
     faulty_fs::{Change, FaultyFs},
@@ -16,7 +24,7 @@ use crate::{
 /// The archives and stores that have old engine files, and the versions of their `FORMAT` files.
 pub(crate) const OUTDATED: [(&str, &str, u32); 8] = [
     ("72e65b4", "v2x3/store-1", 2),
-    ("fd39366", "v2x3/store-1", 2),
+    ("fd39366", "v1/store-1", 2),
     ("a31448f", "v2x3/store-1", 3),
     ("engines/format2", "data/store-1", 2),
     ("engines/rollback", "data/store-1", 2),
@@ -86,6 +94,26 @@ fn current_directory_is_not_written() {
     store.migrate_on(&fs).unwrap();
     assert_eq!(*fs.changes.lock(), [Change::Sync], "only taking the lock syncs the directory");
     assert!(store.contents() == before);
+}
+
+#[test]
+fn file_guard_sees_one_manifest_in_a_directory_with_a_relative_path() {
+    let store = Store::sample("a31448f", "v1/store-1");
+    let depth = std::env::current_dir().unwrap().components().count() - 1;
+    let dir = PathBuf::from_iter(vec![".."; depth]).join(store.path().strip_prefix("/").unwrap());
+
+    let dirs = Arc::new(AnchoredFs::default());
+    let guard = FileGuard::new(dirs.clone(), dirs.clone());
+    let fs =
+        guard.wrap(dirs, |path| path.ends_with("MANIFEST").then_some(file_guard::Kind::Metadata));
+    let mut locked = LockedDir::lock(Arc::clone(&fs), &dir).unwrap();
+    migrate::run(&fs, &mut locked, &Options::default()).unwrap();
+
+    let engine = engine::open_on(&fs, Kind::Lsm, &dir.join("engine"), &Options::default()).unwrap();
+    write_numbered(&*engine, 0).unwrap();
+    engine.sync().unwrap();
+    let damaged = guard.check();
+    assert!(damaged.is_empty(), "{damaged:?}");
 }
 
 #[test]

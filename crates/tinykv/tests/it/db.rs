@@ -482,6 +482,7 @@ mod kill {
 }
 
 #[test]
+#[cfg(feature = "cli")]
 fn database_of_an_old_release_is_migrated() {
     let dir = TempDir::new().unwrap();
     let archive = std::fs::File::open("../../tests/compat/fd39366.tar.zst").unwrap();

@@ -127,11 +127,11 @@ fn missing_or_truncated_sst_is_replaced_by_an_ingestion() {
         machine.put_and_sync(100..200);
         machine.fs.open(&sst).unwrap().set_len(500).unwrap();
         if is_missing {
-            machine.fs.rename(&sst, &sst.with_file_name("fff")).unwrap();
+            machine.fs.rename(&sst, &sst.with_file_name("999")).unwrap();
         }
 
         machine.restart();
-        let kept = sst.with_file_name("fff.orphan");
+        let kept = sst.with_file_name("999.orphan");
         assert_eq!(machine.fs.remove(&kept).is_ok(), is_missing);
         assert!(machine.get(5).unwrap_err().is_corrupt_data());
         machine.put_and_sync(50..150);
@@ -220,7 +220,7 @@ fn damage_that_a_read_found_is_known_after_a_power_loss_until_it_ends() {
     assert!(machine.get(50).unwrap_err().is_corrupt_data());
     machine.leave_free(32 << 20);
 
-    let marker = Path::new(DIR).join("CORRUPT-default-3");
+    let marker = Path::new(DIR).join("CORRUPT-default-2");
     let known = machine.engine.corrupt_ranges();
     for _ in 0..2 {
         machine.lose_power();
