@@ -56,7 +56,7 @@ pub(crate) fn row(id: usize, rng: &mut Rng) -> (Bytes, Bytes) {
         .bytes(7, &[b"ANR"[rng.range(0..3) as usize]])
         .bytes(8, &[b"FO"[rng.range(0..2) as usize]])
         .int(9, date(rng.range(1992..=1998), rng.range(1..=12), rng.range(1..=28)) as i64)
-        .bytes(10, hex::encode(&note).as_bytes())
+        .bytes(10, hex::encode(note).as_bytes())
         .finish();
     (record_key(TABLE, id as i64).into(), value.into())
 }

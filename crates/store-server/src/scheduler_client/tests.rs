@@ -266,6 +266,9 @@ async fn rejects_different_cluster_at_same_address() {
     let running = TestScheduler::start(config()).await;
     let client = running.remote();
     bootstrap(&running).await;
+    // The client learns the cluster's ID from its first request.
+    client.alloc_id().await.unwrap();
+
     let config = Config {
         scheduler: config::SchedulerSettings {
             addr: running.addr().to_string(),

@@ -1,8 +1,17 @@
 //! Tests how much of a snapshot can be in flight, which decides its speed between distant sites.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
 use config::{ByteSize, Config};
 use futures_util::future::Either;
 use hyper::Request;
+use proto::internal::{
+    SnapshotDone, SnapshotPart,
+    store_transport_server::{StoreTransport, StoreTransportServer},
+};
 use rpc::{
     net::{
         listen::{self, Protocol},
@@ -11,6 +20,8 @@ use rpc::{
     },
     process::Process,
 };
+use tonic::{Response, Status, Streaming};
+use tower::Service;
 use types::StoreId;
 
 use super::{
@@ -19,15 +30,28 @@ use super::{
 };
 use crate::Counter;
 
-/// A receiver that reads nothing, and so never extends the window.
-struct Unread;
+/// A receiver that accepts an offer without compression. It reads nothing, and so never extends the
+/// window.
+#[derive(Clone, Default)]
+struct Unread {
+    has_accepted: Arc<AtomicBool>,
+}
+
+impl StoreTransport for Unread {
+    async fn snapshot(
+        &self,
+        _request: tonic::Request<Streaming<SnapshotPart>>,
+    ) -> Result<Response<SnapshotDone>, Status> {
+        if self.has_accepted.swap(true, Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        Ok(Response::new(SnapshotDone { accepts_lz4: false }))
+    }
+}
 
 impl Mux for Unread {
     fn serve(&self, request: Request<RequestBody>) -> ResponseFuture {
-        Either::Left(Box::pin(async move {
-            let _request = request;
-            std::future::pending().await
-        }))
+        Either::Left(StoreTransportServer::new(self.clone()).call(request))
     }
 }
 
@@ -41,7 +65,7 @@ async fn snapshot_has_megabytes_in_flight() {
     let addresses = AddressBook::default();
     let listener = listen::bind("127.0.0.1:0").await.unwrap();
     addresses.set(StoreId(2), listener.local_addr().unwrap().to_string());
-    tokio::spawn(listen::serve(listener, Protocol::Http2, Unread, acceptor));
+    tokio::spawn(listen::serve(listener, Protocol::Http2, Unread::default(), acceptor));
 
     let sender = Node::start(SENDER, &addresses).await;
     sender.send_snapshot(&TestSnapshot::new(1, StoreId(2), 8 << 20));

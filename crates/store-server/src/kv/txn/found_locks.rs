@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(quota.reserved_bytes(), 0);
 
         let rejected = list(&reads, None, KeyRange::all(), 0, SharedLockForm::Flat, pages(5)).await;
-        assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");
+        assert!(matches!(rejected, Err(Error::ResponseTooLarge(_))), "{rejected:?}");
         reads.stop();
     }
 }
