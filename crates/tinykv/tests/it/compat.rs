@@ -1,6 +1,8 @@
 //! Opens the data and restores the backups of every release. See tests/compat/README.md.
 #![cfg(feature = "cli")]
 
+mod processes;
+
 use std::{
     collections::BTreeSet,
     fs::{self, File},
@@ -23,7 +25,10 @@ const BEFORE_PLACEMENT: &[&str] = &["72e65b4", "fd39366", "a31448f", "5e74bdc"];
 /// The samples that have placement rules, but no backup of them.
 const WITHOUT_RULES_BACKUP: &[&str] = &["b24f10d", "bc2055b"];
 
-/// An unpacked copy of one release's archive.
+/// The samples in `engines/` that every build migrates. Each holds SSTs of an old format.
+const OLD_ENGINES: &[&str] = &["format2", "rollback", "format3", "format4", "format5"];
+
+/// An unpacked copy of one archive.
 struct Sample(TempDir);
 
 impl Sample {
@@ -34,10 +39,10 @@ impl Sample {
         commits.into_iter().map(|commit| Sample::unpack(&commit))
     }
 
-    fn unpack(commit: &str) -> Sample {
-        println!("release {commit}");
+    fn unpack(name: &str) -> Sample {
+        println!("sample {name}");
         let dir = tempfile::tempdir().unwrap();
-        let file = File::open(format!("{SAMPLES}/{commit}.tar.zst")).unwrap();
+        let file = File::open(format!("{SAMPLES}/{name}.tar.zst")).unwrap();
         tar::Archive::new(zstd::Decoder::new(file).unwrap()).unpack(&dir).unwrap();
         Sample(dir)
     }
@@ -58,9 +63,14 @@ impl Sample {
 
     /// Compares the cluster's data with the named `*.expect` files.
     fn assert_data(&self, cluster: &Cluster, scans: &[&str]) {
+        self.assert_scans(scans, |args| tinykv(cluster, args));
+    }
+
+    /// Like [`Sample::assert_data`], with a function that runs a `tinykv` command.
+    fn assert_scans(&self, scans: &[&str], tinykv: impl Fn(&[&str]) -> String) {
         for name in scans {
             let scan = ["scan", key_mode_flag(name), "-o", "json", "--limit", "1000"];
-            assert_eq!(tinykv(cluster, &scan), self.read(&format!("{name}.expect")), "{name}");
+            assert_eq!(tinykv(&scan), self.read(&format!("{name}.expect")), "{name}");
         }
     }
 
@@ -69,6 +79,8 @@ impl Sample {
         for _ in 0..2 {
             let cluster = start(builder.clone());
             self.assert_data(&cluster, scans);
+            assert_eq!(tinykv(&cluster, &["level", "-o", "plain"]), "8\n");
+
             for flag in scans.iter().copied().map(key_mode_flag) {
                 tinykv(&cluster, &["put", flag, "new-key", "1"]);
                 assert_eq!(tinykv(&cluster, &["get", flag, "new-key"]), "1\n");
@@ -127,6 +139,26 @@ fn replicated_clusters_open() {
     for sample in Sample::all_except(&[]) {
         sample.assert_opens(&sample.builder("v2x3", ApiMode::V2), &["v2x3.raw", "v2x3.txn"]);
     }
+}
+
+#[test]
+fn stores_with_old_ssts_open() {
+    for name in OLD_ENGINES {
+        let sample = Sample::unpack(&format!("engines/{name}"));
+        let mut builder = sample.builder("data", ApiMode::V2);
+        if *name == "format5" {
+            let key = sample.path("sample.key");
+            builder = builder.configure(|config| config.security.encryption_key_file = key.into());
+        }
+        sample.assert_opens(&builder, &["raw", "txn"]);
+    }
+}
+
+#[test]
+#[cfg(feature = "rocksdb")]
+fn rocksdb_store_opens_through_the_converter() {
+    let sample = Sample::unpack("engines/rocksdb");
+    sample.assert_opens(&sample.builder("data", ApiMode::V2), &["raw", "txn"]);
 }
 
 #[test]
