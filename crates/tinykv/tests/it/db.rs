@@ -493,7 +493,7 @@ fn database_of_an_old_release_is_migrated() {
     for _ in 0..2 {
         let db = Db::open(dir.path().join("v1")).unwrap();
         assert_eq!(db.iter().unwrap().map(Result::unwrap).count(), expected.lines().count());
-        assert_eq!(db.get(b"bin\x00\xff").unwrap().unwrap(), "a\0\n\\b");
+        assert_eq!(db.get(b"bin\x00\xff").unwrap().unwrap(), r"a\x00\x0a\\b");
         db.close().unwrap();
         assert!(!dir.path().join("v1/store-1/engine/0.jnl").exists());
     }
