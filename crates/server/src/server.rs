@@ -23,7 +23,10 @@ use rpc::{
     },
     process::Process,
 };
-use runtime::{Backoff, real::RealClock};
+use runtime::{
+    Backoff,
+    real::{RealClock, RealFs},
+};
 use scheduler_server::SchedulerNode;
 use storage::Storage;
 use store_server::{
@@ -100,6 +103,18 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
     }
 }
 
+/// Rejects a store's directory that this binary cannot migrate, before a scheduler in the same
+/// process raises the cluster's level. The store reports any other fault of its directory.
+fn check_migrations(config: &Config) -> Result<(), StartError> {
+    for nth in 0..config.node.stores {
+        let dir = config::store_dir(&config.node.data_dir, nth);
+        if let Err(error @ disk::Error::Mismatch { .. }) = migrate::needs_migration(&RealFs, &dir) {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
 /// Reports a port that is in use, which a waiting store would otherwise find only after its wait.
 async fn check_store_ports(config: &Config) -> Result<(), StartError> {
     for addr in [&config.server.addr, &config.server.status_addr] {
@@ -174,6 +189,9 @@ impl Server {
             config.check_exposure(roles)?;
             check_data_dir(&config)?;
             crate::check_master_keys(&config, roles)?;
+            if roles.store && !config.is_in_memory() {
+                check_migrations(&config)?;
+            }
             let config = Arc::new(config);
             let access = Access::open(&config.security, config.storage.api)?;
 
