@@ -202,7 +202,7 @@ mod tests {
             (encrypted(0, "a", "ba"), "2: still needs the old key a", false),
             (encrypted(0, "a", "a"), "2: still needs the old key a", false),
             (encrypted(0, "a", "b"), "2: cannot restart until the key a", false),
-            (encrypted(0, "", ""), "2: its master key is unknown", false),
+            (encrypted(0, "", ""), "2: it has not reported its master key", false),
             (State::Unknown, "2: the state of its encryption is unknown", false),
         ] {
             let notes = describe(&[("1".into(), encrypted(0, "b", "ba")), ("2".into(), state)]);

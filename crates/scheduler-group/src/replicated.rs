@@ -36,9 +36,9 @@
 //! # Standalone mode
 //!
 //! A standalone scheduler is a group of one and uses the same code path. Its log has no Raft terms.
-//! No other member can have a conflicting term, so the
-//! term is reset at every start without a disk write. When a second member is added, the log is
-//! converted to a Raft log by writing a snapshot (see `task.rs`).
+//! No other member can have a conflicting term, so the term is reset at every start without a disk
+//! write. When a second member is added, the log is converted to a Raft log by writing a snapshot
+//! (see `task.rs`).
 
 mod leadership;
 mod log;

@@ -92,8 +92,8 @@ pub(crate) struct LocalMember {
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
     api_source: ApiModeSource,
     /// IDs of the other members that require a fixed API mode, because they have `storage.api` set.
-    /// The first store to join a new cluster may choose the cluster's API
-    /// mode only if this set is empty.
+    /// The first store to join a new cluster may choose the cluster's API mode only if this set is
+    /// empty.
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
     foreign_stores: Arc<Mutex<ForeignStores>>,
 }

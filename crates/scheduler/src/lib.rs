@@ -15,7 +15,7 @@
 //! | `schedule` | Operators, and the progress of the checkers and balancers |
 //!
 //! They share the regions and modes in `cluster`. State that must not prevent a rollback is stored
-//! through `extension`. `scheduler/migration.rs` updates the state of earlier releases.
+//! through `extension`. `scheduler/scheduler/migration.rs` updates the state of earlier releases.
 //!
 //! # Durability
 //!

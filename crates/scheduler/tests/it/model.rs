@@ -2,7 +2,7 @@
 //!
 //! Every response and error is compared. At random points, the scheduler is restarted from a
 //! snapshot and the records written since. Apart from skipped IDs and timestamps and lost heartbeat
-//! statistics, the restart must not be observable.
+//! statistics and evictions, the restart must not be observable.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -59,6 +59,10 @@ struct Model {
     key_mode: Option<KeyMode>,
     stores: Vec<Store>,
     regions: Vec<RegionInfo>,
+    /// The regions that a newer region has replaced only in part. They still reject older reports.
+    evicted: Vec<Region>,
+    /// The evictions since the last snapshot, which a restart replays.
+    logged_evictions: Vec<Region>,
     gc: u64,
     /// The service safe points, each as a service ID, a timestamp and an expiry time in Unix
     /// seconds.
@@ -339,8 +343,10 @@ impl Pair {
         assert_eq!(restarted.snapshot(), self.scheduler.snapshot());
         assert_eq!(restarted.position(), self.scheduler.position());
         self.scheduler = restarted;
+        self.model.evicted.clone_from(&self.model.logged_evictions);
         if self.rng.chance(0.5) {
             self.stored = self.scheduler.snapshot();
+            self.model.logged_evictions.clear();
         }
 
         // Heartbeat statistics are lost on restart. Only the region metadata and leader are
@@ -452,6 +458,21 @@ impl Model {
             }
         }
 
+        let keeps_range =
+            |known: &RegionInfo| known.region.id == *id && known.region.range == *range;
+        let is_newer =
+            |other: &Region| epoch.version < other.epoch.version && other.range.overlaps(range);
+        if !self.regions.iter().any(keeps_range) && self.evicted.iter().any(is_newer) {
+            return Err("StaleRegion");
+        }
+
+        for known in self.regions.iter().filter(|known| overlaps(known)).map(|known| &known.region)
+        {
+            if known.epoch.version < epoch.version && known.range.intersect(range) != known.range {
+                self.evicted.push(known.clone());
+                self.logged_evictions.push(known.clone());
+            }
+        }
         self.regions.retain(|known| known.region.id != *id && !overlaps(known));
         self.regions.push(report);
         self.regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));

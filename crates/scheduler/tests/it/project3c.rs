@@ -8,6 +8,8 @@
 //! - By default, a peer is moved by adding a learner, waiting for the learner to catch up, and
 //!   swapping it with the old peer. The course adds a voter and then removes the old peer. The four
 //!   balancing tests therefore use the [`Direct`](ChangeStyle::Direct) style.
+//! - Regions can merge, so a report that is older than the previous owner of its range is stale. In
+//!   the split test, the last new region therefore has its parent's version, as it has on a store.
 //! - Replicas on a down store are eventually replaced. The course never replaces them.
 //! - An operator step is returned by the heartbeat call, whereas the course sends the step on a
 //!   stream bound to the store. The concurrency test therefore sends 2000 heartbeats from 8 threads
@@ -323,7 +325,7 @@ fn test_heartbeat_split_3c() {
 
     // In the next split the parent reports first. The new region is missing from the cache until it
     // sends its own heartbeat.
-    let middle = region(3, "m", "q", 1);
+    let middle = region(3, "m", "q", 3);
     let right = region(1, "q", "", 3);
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
