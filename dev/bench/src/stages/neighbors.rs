@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bench::{OpError, args::LoadArgs, clock, process, workload::Workload};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
@@ -94,6 +94,9 @@ async fn send_requests(endpoint: &str, length: Duration) -> anyhow::Result<()> {
     for (kind, result) in outcomes.into_iter().flatten() {
         results.entry(kind).or_default().push(result);
     }
+
+    // On a busy machine, this thread can starve. The window has then had no neighbors.
+    ensure!(results.len() == Kind::ALL.len(), "the neighbors had too little CPU time");
     for (kind, results) in results {
         let errors = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
         let first = errors.first().map_or_else(String::new, |error| format!(" ({error})"));
