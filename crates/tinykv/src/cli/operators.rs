@@ -192,7 +192,7 @@ async fn request_body(
             let encode_key = |Key(key): Key| layout.region_key(&layout.request_key(key));
             let keys: Vec<Bytes> = keys.into_iter().map(encode_key).collect();
             *last_split_key = keys.iter().max().cloned();
-            let keys: Vec<String> = keys.iter().map(|key| hex::encode_upper(key)).collect();
+            let keys: Vec<String> = keys.iter().map(hex::encode_upper).collect();
             json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys })
         }
         Action::Show { .. } | Action::Cancel { .. } => Value::Null,

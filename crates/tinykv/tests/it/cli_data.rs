@@ -208,7 +208,7 @@ fn admin_commands_manage_stores_regions_and_operators() {
     let regions = || fixture.ok(&["regions", "-o", "plain"]);
     let (region, rest) =
         regions().split_once('\t').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
-    assert_eq!(rest, format!("-∞\t∞\t{store}\t{store}\tserves\n"));
+    assert_eq!(rest, format!("-∞\t∞\t{store}\t{store}\tavailable\n"));
     assert!(fixture.ok(&["regions"]).ends_with("  available\n"));
     assert_eq!(fixture.ok(&["operators"]), "");
     assert_eq!(

@@ -113,6 +113,7 @@ procedures! {
     }
     upgrade_a_cluster(ThreeTxnStores) {
         "Perform a rolling upgrade" => machines::upgrade,
+        "Feature levels" => machines::raise_level,
     }
     back_up_and_restore(OneTxnStore) {
         "Back up and restore a cluster" => machines::backups,

@@ -74,9 +74,9 @@ fn exercise(filter: [&str; 2]) -> Vec<String> {
     let mut rng = runtime::Rng::new(1);
     let mut value = || String::from_iter((0..64).map(|_| format!("{:016x}", rng.u64())));
     let pairs = String::from_iter((0..KEYS).map(|key| format!("k{key},{}\n", value())));
-    fs::write(dir.join("pairs"), format!("key,value\n{pairs}")).unwrap();
+    fs::write(dir.join("pairs.csv"), format!("key,value\n{pairs}")).unwrap();
     let (node, endpoint) = start();
-    let (code, text) = run(dir, &format!("import --txn pairs -e {endpoint}"));
+    let (code, text) = run(dir, &format!("import --txn pairs.csv -e {endpoint}"));
     assert_eq!(code, 0, "{filter:?}: {text}");
     node.stop();
 

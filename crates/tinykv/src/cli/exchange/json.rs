@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{self, BufRead, Write},
+    io::{self, BufRead, Read as _, Write},
 };
 
 use client::ExpiringPair;
@@ -60,18 +60,25 @@ impl<R: BufRead> Objects<R> {
                 ([b']', ..], Some(_)) => self.array_start_line = None,
                 ([b'\n', ..], _) => self.line += 1,
                 ([b' ' | b'\t' | b'\r' | b',' | 0x1a, ..], _) => {}
-                _ => {
-                    let found = String::from_utf8_lossy(buffer);
-                    let found = excerpt(found.lines().next().unwrap_or_default());
-                    let reason = format!(
-                        "expected an object with the fields key and value, but found {found}; \
-                         remove this text, or pass --format csv if the input is CSV"
-                    );
-                    return Err(BadRecord::new(self.line, reason));
-                }
+                _ => return Err(self.stray_text()),
             }
             self.input.consume(1);
         }
+    }
+
+    /// Returns the error for text outside an object, and quotes the start of that text.
+    fn stray_text(&mut self) -> BadRecord {
+        let mut text = Vec::new();
+        if let Err(error) = self.input.by_ref().take(256).read_until(b'\n', &mut text) {
+            return BadRecord::new(self.line, error);
+        }
+
+        let found = excerpt(String::from_utf8_lossy(&text).trim_end());
+        let reason = format!(
+            "expected an object with the fields key and value, but found {found}; remove this \
+             text, or pass --format csv if the input is CSV"
+        );
+        BadRecord::new(self.line, reason)
     }
 
     /// Reads the current object, up to and including its closing brace. If the JSON is invalid,

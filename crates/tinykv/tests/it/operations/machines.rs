@@ -446,8 +446,12 @@ pub(super) fn upgrade(section: &Section, site: &mut Site) {
     site.start_store(2);
     site.stop("scheduler-1");
     site.start_scheduler();
-    assert!(site.ok(section.command("tinykv level")).contains("SUPPORTED LEVEL"));
-    site.ok(section.command("tinykv level raise"));
+    assert_eq!(site.ok("tinykv get x"), "1\n");
+}
+
+pub(super) fn raise_level(section: &Section, site: &mut Site) {
+    assert!(site.ok("tinykv level").contains("SUPPORTED LEVEL"));
+    assert!(site.ok(section.command("tinykv level raise")).contains("up to date"));
     assert_eq!(site.ok("tinykv get x"), "1\n");
 }
 

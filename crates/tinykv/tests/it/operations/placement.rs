@@ -98,7 +98,7 @@ async fn bounds_follow_the_api_mode_and_the_key_mode() {
             bounds.extend(["start_key", "end_key"].map(bound));
         }
         bounds.sort();
-        assert_eq!(bounds, Vec::from_iter(expected.iter().map(|key| hex::encode(key))), "{keys}");
+        assert_eq!(bounds, Vec::from_iter(expected.iter().map(hex::encode)), "{keys}");
         assert_eq!(placement(&cluster, &format!("remove {keys}"), 0)[0]["group"], "pd");
     }
 }

@@ -73,7 +73,7 @@ fn status_reports_down_store_and_suggests_recovery() {
     assert!(!status().contains(" down "), "a responsive store should not be shown as down");
     drop(first);
     eventually_blocking("the store is down", status, |text| text.contains(" down "));
-    for (format, state) in [("table", "  unavailable\n"), ("plain", "\tstands still\n")] {
+    for (format, state) in [("table", "  unavailable\n"), ("plain", "\tunavailable\n")] {
         let args = ["regions", "-e", endpoint, "-o", format];
         let (_, regions, _) = output(TINYKV, dirs[0].path(), &args);
         assert!(regions.ends_with(state), "{regions}");

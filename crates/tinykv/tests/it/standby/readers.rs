@@ -64,7 +64,7 @@ async fn snapshots_of_a_closed_standby_are_never_readable() {
     let before_base = sites.target.timestamp().await.unwrap();
     sites.replay().await;
     let read = async |ts| sites.target.txn().snapshot(ts).get("a").await.unwrap_err();
-    assert_eq!(read(before_base).await.code(), Code::BelowSafePoint);
+    assert_eq!(read(before_base).await.code(), Code::InvalidRequest);
 
     // A follower has died during a large step.
     write_both(&sites.source, "new").await;

@@ -28,7 +28,7 @@ async fn start(zone: &'static str) -> (Cluster, Client) {
 }
 
 fn bound(key: &str) -> String {
-    if key.is_empty() { String::new() } else { hex::encode(&key::encode(key.as_bytes())) }
+    if key.is_empty() { String::new() } else { hex::encode(key::encode(key.as_bytes())) }
 }
 
 /// Keeps the keys from `start` to `end` in the zone `eu`.
