@@ -192,6 +192,7 @@ impl Scenario for Clusters {
 
     fn start(&mut self) -> Verdict {
         if let Some(topology) = self.cluster.topology {
+            self.cluster.enable_merges();
             for _ in 1..topology.stores {
                 self.cluster.add_store();
             }

@@ -42,11 +42,11 @@ impl Cluster {
         }
     }
 
-    /// Usually makes one random change that leads to merges, hot-region moves or scattering.
+    /// Makes one random change that leads to merges, hot-region moves or scattering.
     pub(crate) fn maintenance(&mut self) {
         let region = self.pick_region();
         match self.rng.range(0..8) {
-            0..=2 => {}
+            0..=2 => self.enable_merges(),
             3 => self.forget_size(region),
             4..=5 => self.heat_range(region),
             6 => self.scatter(),

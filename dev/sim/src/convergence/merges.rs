@@ -13,10 +13,11 @@ use super::{
 };
 use crate::counts::count;
 
-/// Returns `config` with merge limits that fit the sizes of the modelled regions.
+/// Returns `config` with merge limits that fit the sizes of the modelled regions. Merges start
+/// disabled, and stay so in some runs.
 pub(super) fn configure(config: ScheduleConfig) -> ScheduleConfig {
     ScheduleConfig {
-        max_merge_region_size: 4 * MIB,
+        max_merge_region_size: 0,
         split_merge_interval: 2 * MINUTE,
         merge_schedule_limit: 2,
         split_thresholds: SplitThresholds { size: 8 * MIB, ..SplitThresholds::default() },
@@ -25,6 +26,20 @@ pub(super) fn configure(config: ScheduleConfig) -> ScheduleConfig {
 }
 
 impl Cluster {
+    /// Turns merges on, as an operator does with a live setting.
+    pub(super) fn enable_merges(&mut self) {
+        if self.config.max_merge_region_size == 0 {
+            self.config.max_merge_region_size = 4 * MIB;
+            let config = self.config.clone();
+            let setting = ("max-merge-region-size".to_owned(), "4MiB".to_owned());
+            let _ = self.call(|core, _| {
+                core.set_schedule_config(config);
+                core.put_settings([setting].into())
+            });
+        }
+        self.make_durable();
+    }
+
     /// Makes a region report an unknown size for a while.
     pub(super) fn forget_size(&mut self, id: RegionId) {
         let until = self.now + self.random_seconds(20..200);
@@ -153,6 +168,10 @@ impl Cluster {
     /// Returns how long the scheduler may put off a merge. It waits after splits, restarts and
     /// failed merges.
     pub(super) fn merge_delay(&self) -> Duration {
-        self.config.split_merge_interval + 2 * MINUTE
+        if self.config.max_merge_region_size == 0 {
+            Duration::ZERO
+        } else {
+            self.config.split_merge_interval + 2 * MINUTE
+        }
     }
 }

@@ -14,6 +14,7 @@ use crate::{counts::count, rng::pick};
 impl Cluster {
     /// Replaces or deletes the cluster's rules. Like TiDB's rules, they override `max-replicas`.
     pub(super) fn change_rule(&mut self) {
+        self.enable_merges();
         let bound = |eighths: u64| match eighths {
             0 | 8 => Bytes::new(),
             // The offset keeps these keys apart from most keys at which a range is halved.
