@@ -54,8 +54,7 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns `NotLeader`, `Busy` or `Recovering` if the request should be retried. Returns
-    /// `MemberExists` if the name or address is in use, and `Invalid` if the cluster's feature
-    /// level is too low.
+    /// `MemberExists` if the name or address is in use.
     pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Response<Member>> {
         self.check_serving()?;
 
@@ -317,7 +316,9 @@ impl Replicated {
     }
 
     pub(super) fn has_caught_up(&self, peer: &PeerStatus) -> bool {
-        peer.kind == ProgressKind::Replicate
+        // After a broken connection, Raft keeps a complete log in probing until the next entry. An
+        // idle group has no next entry.
+        (peer.kind == ProgressKind::Replicate || peer.matched == self.node.last_index())
             && self.node.committed() <= peer.matched + LAG_MAX
             && peer.ticks_since_contact < u64::from(SCHEDULER_ELECTION_TICKS)
     }

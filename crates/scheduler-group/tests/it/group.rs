@@ -47,6 +47,8 @@ enum Command {
     Partition(usize),
     /// Heals all network partitions.
     Heal,
+    /// Reports a broken connection from `member` to `other`. Example: disconnect 1 2
+    Disconnect { member: usize, other: usize },
     /// Delays all further messages by the given milliseconds. Example: delay 400
     Delay(u64),
     /// Stalls a member's disk. Example: stall_disk 2
@@ -360,6 +362,12 @@ impl Runner for World {
             Command::Clock { member, ms } => self.machines[member - 1].wall_offset_ms += ms,
             Command::Partition(member) => drop(self.partitioned.insert(member - 1)),
             Command::Heal => self.partitioned.clear(),
+            Command::Disconnect { member, other } => {
+                let now = self.machines[member - 1].now(self.time);
+                let id = self.ids[other - 1];
+                self.core(member - 1).ok_or("the member is down")?.unreachable(id, now)?;
+                self.run_until_idle();
+            }
             Command::Delay(ms) => self.delay = Duration::from_millis(*ms),
             Command::StallDisk(member) => drop(self.stalled_disks.insert(member - 1)),
             Command::ResumeDisk(member) => {
