@@ -199,7 +199,7 @@ async fn snapshot_respects_rate_limit() {
     let options = Options { snapshot_bytes_per_second: rate, ..Options::default() };
     let sender = Node::start_in(CLUSTER, SENDER, &addresses, options).await;
     let receiver = Node::start(OTHER, &addresses).await;
-    let snap = TestSnapshot::new(1, OTHER, 3 * limits::SNAPSHOT_PART_BYTES);
+    let snap = TestSnapshot::incompressible(1, OTHER, 3 * limits::SNAPSHOT_PART_BYTES);
     let start = Instant::now();
     sender.send_snapshot(&snap);
     receiver.wait_for_events(|events| !events.messages.is_empty()).await;

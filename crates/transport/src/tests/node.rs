@@ -309,6 +309,22 @@ pub(super) struct TestSnapshot {
 impl TestSnapshot {
     /// Generates a snapshot of `region` with about `bytes` bytes, for the peer on the store `to`.
     pub(super) fn new(region: u64, to: StoreId, bytes: usize) -> TestSnapshot {
+        TestSnapshot::with_values(region, to, bytes, |number| vec![number as u8; 1000])
+    }
+
+    /// Like [`TestSnapshot::new`], with values that keep their size on the wire.
+    pub(super) fn incompressible(region: u64, to: StoreId, bytes: usize) -> TestSnapshot {
+        let mut rng = runtime::Rng::new(1);
+        let value = |_| (0..1000).map(|_| rng.range(0..256) as u8).collect();
+        TestSnapshot::with_values(region, to, bytes, value)
+    }
+
+    fn with_values(
+        region: u64,
+        to: StoreId,
+        bytes: usize,
+        mut value: impl FnMut(usize) -> Vec<u8>,
+    ) -> TestSnapshot {
         let peers = vec![peer(region, SENDER), peer(region, to)];
         let range = KeyRange::new("a", "b");
         let state = Region { id: RegionId(region), range, epoch: RegionEpoch::FIRST, peers };
@@ -318,7 +334,7 @@ impl TestSnapshot {
         let mut batch = WriteBatch::new();
         for number in 0..bytes.div_ceil(1000) {
             let key = Bytes::from(format!("a{number}"));
-            batch.put(Cf::Default, key, Bytes::from(vec![number as u8; 1000]));
+            batch.put(Cf::Default, key, Bytes::from(value(number)));
         }
         engine.write(batch).unwrap();
 

@@ -80,6 +80,8 @@ impl Rig {
             config.storage.api = api;
             // The tests plant expired locks, and check which callers can resolve them.
             config.gc.lock_grace_period = std::time::Duration::ZERO;
+            // A round of GC would resolve the locks with made-up timestamps.
+            config.gc.life_time = std::time::Duration::ZERO;
         })
         .await;
         let security = Security::open(test_ca.issue("admin", Purpose::Client, today())).unwrap();
