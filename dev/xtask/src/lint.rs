@@ -101,7 +101,10 @@ fn python(root: &Path) -> anyhow::Result<u64> {
 }
 
 /// Returns whether `file`, a path relative to the workspace root, is a test or belongs to one.
+/// The release benchmarks count as tests, and share their untyped launcher.
 fn is_test(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    file.iter().any(|part| part == "tests") || name.starts_with("test_")
+    file.iter().any(|part| part == "tests")
+        || name.starts_with("test_")
+        || file.starts_with("dev/bench")
 }
