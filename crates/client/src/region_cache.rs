@@ -8,7 +8,7 @@
 //!
 //! When a request fails, its cache entry is invalidated but not removed. The next lookup queries
 //! the scheduler, and any response replaces the entry. If the scheduler is unavailable, the
-//! invalidated entry is used again ([`RegionCache::fall_back`]). Stores keep serving without the
+//! invalidated entry is used again (`RegionCache::fall_back`). Stores keep serving without the
 //! scheduler, so routing must keep working too.
 //!
 //! Invariant: cached regions never overlap, and each has at least one peer that is eligible for
@@ -41,7 +41,7 @@ pub enum Located {
     /// A cache hit, with the region and the store to send the request to.
     At(Location),
     /// A cache miss. The caller must send this query to the scheduler and pass the reply to
-    /// [`RegionCache::on_route`].
+    /// `RegionCache::on_route`.
     Ask(RouteQuery),
 }
 
