@@ -178,6 +178,13 @@ pub(crate) fn put_witnessed_marks(batch: &mut WriteBatch, marks: &[(StoreId, u64
 impl<A> Store<A> {
     /// Records the mark of the store `from`, and checks the mark that it knows of this store.
     pub(super) fn compare_marks(&mut self, from: StoreId, echo: Echo) -> Result<()> {
+        // Only a reset moves a mark this far. It ends the store's leaderships, and the store may lack
+        // those replicas now, so they cannot wake their followers.
+        let known = self.marks.witnessed.get(&from).copied().unwrap_or(0);
+        if echo.log_mark.saturating_sub(known) >= RESET_MARKS / 2 {
+            self.hibernator.wake_followers_of(&mut self.cx, from);
+        }
+
         self.marks.witness(from, echo.log_mark);
         if !self.marks.has_reset && proves_rollback(echo.witnessed_mark, self.marks.durable) {
             self.reset_running_peers(from, echo.witnessed_mark)?;

@@ -324,6 +324,21 @@ impl Hibernator {
         }
     }
 
+    /// Wakes the hibernated followers whose leader is on `store`.
+    pub(crate) fn wake_followers_of<A>(&mut self, cx: &mut Context<A>, store: StoreId) {
+        let mut followers = Vec::new();
+        for (region_id, peer) in &cx.peers {
+            if peer.hibernation.leader_store() == Some(store) {
+                followers.push(*region_id);
+            }
+        }
+
+        followers.sort_unstable();
+        for region_id in followers {
+            self.wake(cx, region_id);
+        }
+    }
+
     /// Wakes the hibernated followers whose leader's store has stopped pinging.
     fn wake_followers_of_unreachable<A>(&mut self, cx: &mut Context<A>) {
         let is_unreachable = |store: &StoreId| {

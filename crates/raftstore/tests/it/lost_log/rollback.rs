@@ -147,3 +147,31 @@ fn last_copy_survives_a_merge_that_its_store_has_forgotten() {
     ticks(&mut cluster, 5);
     assert!(cluster.value(RESET, types::Cf::Default, "x").is_some());
 }
+
+#[test]
+fn hibernated_followers_replace_a_leader_that_its_store_has_forgotten() {
+    for_each_seed(|seed| {
+        let mut cluster = flushed_cluster(seed);
+        let image = cluster.copy_volume(RESET);
+        must_change_region(&mut cluster, "m", |cluster, region| RequestKind::Split {
+            children: vec![cluster.split_child(region, "m")],
+        });
+        cluster.run_until(200, "the store leads the new region", |cluster| {
+            let Some((leader, region)) = cluster.leader_of(b"x") else { return false };
+            if leader != RESET {
+                let to = region.peer_on(RESET).unwrap().id;
+                cluster.request(leader, &region, RequestKind::TransferLeader { to });
+            }
+            leader == RESET
+        });
+        cluster.run_until(200, "both regions hibernate", |cluster| {
+            cluster.nodes.values().all(|node| node.store.hibernated_count() == 2)
+        });
+
+        // The store returns before the others miss its pings.
+        cluster.restore_volume(RESET, image);
+        cluster.recover_log(RESET);
+        cluster.start(RESET);
+        must_put(&mut cluster, "x", "v");
+    });
+}
