@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use types::{Seen, StoreId, TimeStamp, timestamp::ClusterTime};
 
 use crate::{
-    ClockSource, IdBatch, LogPosition, Now, RecoveryOutcome, Response, Result, Scheduler, TimeStep,
+    ClockSource, Error, IdBatch, LogPosition, Now, RecoveryOutcome, Response, Result, Scheduler,
+    TimeStep,
     extension::Extension,
     gc::TimeSteps,
     time::{Allocation, IdDraft, Nodes, recovering},
@@ -18,12 +19,12 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `Invalid` unless `count` is between 1 and `TSO_COUNT_MAX`, and `Busy` if the TSO
-    /// would run too far ahead of the clock. Returns `Recovering` during ID and TSO recovery, and
-    /// `Exhausted` if the timestamp would overflow.
+    /// would run too far ahead of the clock, or if a new cluster does not know the time yet. Returns
+    /// `Recovering` during ID and TSO recovery, and `Exhausted` if the timestamp would overflow.
     pub fn tso(&mut self, now: Now, count: u32) -> Result<Response<TimeStamp>> {
         self.check_recovered()?;
         if !self.time.oracle().is_started() {
-            self.start_tso_time(now);
+            self.start_tso_time(now)?;
         }
 
         match self.time.allocate(now, count)? {
@@ -194,12 +195,20 @@ impl Scheduler {
     }
 
     /// Chooses the TSO time for this leader's first timestamp.
-    fn start_tso_time(&mut self, now: Now) {
+    fn start_tso_time(&mut self, now: Now) -> Result<()> {
         self.review_clocks(now);
+        if self.time.awaits_first_majority(Nodes::new(&self.members, &self.stores), now) {
+            return Err(Error::Busy {
+                reason: "a new cluster waits until a majority of its machines agree on the time; \
+                         start the missing nodes, and check their clocks",
+            });
+        }
+
         self.gc.reset_clock();
         if let Some(skipped) = self.time.startup_gap(now) {
             self.record_time_step(skipped);
         }
+        Ok(())
     }
 
     /// Updates the reference clock, and steps TSO time if a step is due.

@@ -7,7 +7,11 @@
 //! A delayed report makes a clock look slow, but never fast. Delays therefore cannot cause a forward
 //! step, which is the only change that cannot be undone.
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use types::{StoreId, limits::TSO_WINDOW, marks::mutant, timestamp::ClusterTime};
 
@@ -170,6 +174,32 @@ impl Time {
         reached.abs_diff(wall(now)) <= CLOCK_TOLERANCE
             || survey.supports(reached, CLOCK_TOLERANCE)
             || survey.supports(wall(now), CLOCK_TOLERANCE)
+    }
+
+    /// Returns whether the first timestamp of a new cluster must wait for more clocks. No earlier
+    /// timestamp could expose a wrong one, and a start in the future cannot be undone.
+    ///
+    /// No store serves before it has reported, and no member leads before its voters have. Without
+    /// any report, this scheduler is therefore alone.
+    pub(crate) fn awaits_first_majority(&self, nodes: Nodes<'_>, now: Now) -> bool {
+        if self.oracle.window_end_ms() > 0
+            || self.clocks.has_majority
+            || self.clocks.readings.is_empty()
+        {
+            return false;
+        }
+
+        // Only tinykv's stores have an incarnation. Other stores never report a clock.
+        let stores = nodes.stores.values().filter(|known| {
+            known.incarnation.is_some() && known.store.state != StoreState::Tombstone
+        });
+        let members = nodes.members.values().map(|member| &member.address);
+        let mut expected = members.chain(stores.map(|known| &known.store.address));
+
+        let clocks = self.node_clocks(nodes, now).into_iter();
+        let reported: BTreeSet<&str> =
+            clocks.filter_map(|(address, clock)| clock.map(|_| host(address))).collect();
+        expected.any(|address| !reported.contains(host(address)))
     }
 
     pub(crate) fn set_local_address(&mut self, address: &str) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use scheduler::{ClockSource, Now, Record, Scheduler, Store};
+use scheduler::{ClockSource, Error, Now, Record, Scheduler, Store};
 use types::{ApiMode, ClusterId, FeatureLevel, Seen, StoreId, TimeStamp};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -17,6 +17,12 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
+        let mut cluster = Cluster::without_timestamps();
+        cluster.run(5);
+        cluster
+    }
+
+    fn without_timestamps() -> Cluster {
         let store = |id| Store { id: StoreId(id), address: format!("s{id}:1"), ..Store::default() };
         let records = [
             Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V2 },
@@ -24,12 +30,12 @@ impl Cluster {
             Record::LevelRaised(FeatureLevel::NEWEST),
             Record::StorePut(store(1)),
             Record::StorePut(store(2)),
+            Record::StoreIncarnation { store: StoreId(1), counter: 1, number: 1 },
+            Record::StoreIncarnation { store: StoreId(2), counter: 1, number: 2 },
             Record::KeyspaceGc { id: 1, state: Default::default() },
         ];
         let core = Scheduler::recover(records, Default::default()).unwrap();
-        let mut cluster = Cluster { core, elapsed_ms: 0, errors_ms: [0; 3] };
-        cluster.run(5);
-        cluster
+        Cluster { core, elapsed_ms: 0, errors_ms: [0; 3] }
     }
 
     fn clock_ms(&self, machine: usize) -> u64 {
@@ -85,6 +91,20 @@ impl Cluster {
             let seen = Seen { timestamp_bound, ..Seen::default() };
             let _ = self.core.report_seen(self.now(), StoreId(id), seen).unwrap();
         }
+    }
+}
+
+#[test]
+fn first_timestamp_waits_for_a_majority_of_the_clocks() {
+    for (machine, error_ms) in [(0, HOUR_MS), (0, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
+        let mut cluster = Cluster::without_timestamps();
+        cluster.errors_ms[machine] = error_ms;
+        let first = ClockSource::Store(StoreId(1));
+        cluster.core.report_clock(cluster.now(), first, cluster.clock_ms(1));
+        assert!(matches!(cluster.core.tso(cluster.now(), 1), Err(Error::Busy { .. })));
+
+        cluster.report_clocks();
+        assert_eq!(cluster.error_ms(), 0);
     }
 }
 

@@ -76,8 +76,6 @@ pub(super) struct Checker {
     /// The current scheduler leader's first timestamp, as (leader process, leader's clock reading,
     /// timestamp).
     first_timestamp: Option<(ProcessId, Duration, TimeStamp)>,
-    /// Whether the cluster's timestamps have ever reached the true time.
-    has_reached_true_time: bool,
     /// How far timestamps may lag, because a fault has kept their next window from being durable.
     pub(super) tso_lag_max: Duration,
     /// All IDs that the scheduler has issued.
@@ -119,7 +117,6 @@ impl Checker {
         timestamp: TimeStamp,
         known: TimeStamp,
         (pid, now): (ProcessId, Duration),
-        true_time: Duration,
     ) {
         if timestamp <= known {
             self.fail(
@@ -131,14 +128,6 @@ impl Checker {
             self.fail("timestamps are unique", format!("timestamp {timestamp} was issued twice"));
         }
         self.timestamp = self.timestamp.max(timestamp);
-
-        // A new cluster may start with a slow clock, and then jumps once, when a majority reports.
-        // A jump to any other time is still a violation.
-        let error = Duration::from_millis(timestamp.physical_ms()).abs_diff(true_time);
-        if !self.has_reached_true_time && error <= TSO_JUMP_MAX {
-            self.has_reached_true_time = true;
-            self.first_timestamp = None;
-        }
 
         // Compare the progress of the timestamps with the clock of the process that issued them.
         self.first_timestamp = self.first_timestamp.filter(|(known, ..)| *known == pid);

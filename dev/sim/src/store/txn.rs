@@ -41,7 +41,7 @@ pub(super) mod tasks;
 mod workload;
 mod wrong_clocks;
 
-use std::{cell::RefCell, collections::BTreeSet, fmt, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, fmt, rc::Rc};
 
 use ::client::{
     request::{RouteQuery, RouteReply},
@@ -80,7 +80,6 @@ use crate::{
     checker::Verdict,
     counts::count,
     rng::{Seed, pick},
-    scheduler::EPOCH,
     switches,
     world::{MachineId, Time, network::exponential},
 };
@@ -270,7 +269,7 @@ impl Txns {
     pub(super) fn extend_timeouts(&mut self, extra: Time) {
         self.options.txn_rpc_timeout += extra;
         self.options.txn_timeout += 4 * extra;
-        self.options.extra_lock_ttl = Duration::from_micros(2 * extra);
+        self.options.extra_lock_ttl = std::time::Duration::from_micros(2 * extra);
     }
 
     /// Returns the keys for which the liveness check has not completed yet.
@@ -461,8 +460,7 @@ fn fetch_timestamp(
         let respond = move |context: &mut ProcessContext<'_>| {
             context.line(|| format!("issues timestamp {value}"));
             let issued_at = (context.pid(), now.monotonic);
-            let true_time = Duration::from_micros(EPOCH as u64 + context.now());
-            context.harness.checker.on_timestamp(value, known, issued_at, true_time);
+            context.harness.checker.on_timestamp(value, known, issued_at);
             on_issued(context);
             reply.send(value);
         };
