@@ -52,6 +52,7 @@ use lsm_tree::ValueType;
 use runtime::fs::FileLock;
 use types::{Bytes, KeyRange};
 
+pub(crate) use self::rate::credited_bytes;
 pub(crate) use self::sst::Miss;
 #[cfg(fuzzing)]
 pub use self::sst::fuzz::fuzz_sst;
@@ -155,7 +156,7 @@ impl Core {
         let mut chunk = Chunk::default();
         let mut on_progress = |bytes| {
             if let Some(bytes) = chunk.add(bytes) {
-                self.compactor.record(|meter, _, _| meter.on_flushed(bytes));
+                self.compactor.record(|meter, now, _| meter.on_flushed(now, bytes));
             }
         };
         let flushed =

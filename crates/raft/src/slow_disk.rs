@@ -9,7 +9,7 @@
 //!
 //! Timeouts only grow here, and the promise not to vote keeps its length. Leases thus stay safe.
 
-use types::marks::mutant;
+use types::{health::SLOW_FSYNC_FACTOR, marks::mutant};
 
 use crate::{
     message::{Message, MessageBody},
@@ -22,9 +22,6 @@ use crate::{
 /// A write may queue behind another fsync and behind log maintenance. On equal disks, one write can
 /// therefore take this many times as long as another.
 const WRITE_SPREAD: u32 = 3;
-
-/// A leader's disk is the bottleneck if it is this many times slower than its followers' disks.
-const SLOW_FACTOR: u64 = 5;
 
 /// The longest that a leader waits for a write that its followers have, in slow writes. One
 /// follower's stall inflates the latency sample, and a stalled leader may take no further sample.
@@ -153,7 +150,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         let slow_write = u64::from(self.slow_write_ticks());
         let timeout = slow_write.min(self.config.election_ticks.into());
-        let age_max = SLOW_FACTOR * leader.follower_latency.ticks;
+        let age_max = u64::from(SLOW_FSYNC_FACTOR) * leader.follower_latency.ticks;
         self.write_age() > age_max.clamp(timeout, LAG_WRITES_MAX * slow_write)
             && self.have_followers_persisted(leader, write.last)
     }

@@ -11,6 +11,11 @@ use crate::{split_check::SplitLimits, traffic::LoadLimits};
 /// each other, and because fault timers must not stretch with the election timeout.
 pub const TICK: Duration = Duration::from_millis(100);
 
+/// Converts one of the thresholds in [`types::health`].
+pub(crate) const fn whole_ticks(threshold: Duration) -> u64 {
+    (threshold.as_millis() / TICK.as_millis()) as u64
+}
+
 /// The shortest election timeout that outlasts one late heartbeat.
 const ELECTION_TICKS_MIN: u32 = 3;
 

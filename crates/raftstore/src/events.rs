@@ -81,6 +81,10 @@ pub enum Input<A> {
     /// Sets whether the store leaves leadership to other stores, for example because it is slow.
     /// No leader moves if the other stores avoid leaders too.
     AvoidLeaders(bool),
+    /// Sets [`Eviction::is_off`](types::health::Eviction::is_off).
+    EvictionOff(bool),
+    /// The recent median latency of the disk's fsyncs.
+    FsyncLatency(std::time::Duration),
     /// Sets [`StoreStatus::has_light_clients`](crate::message::StoreStatus::has_light_clients).
     LightClients(bool),
     /// The engine's current write rate.

@@ -132,8 +132,12 @@ pub struct StoreStatus {
     pub is_applier_behind: bool,
     /// The bytes per second that each other store should write to this one at most.
     pub write_share: Option<u64>,
+    /// The share that a leader may use if `write_share` is lower, unless its quorum needs this store.
+    pub write_floor: Option<u64>,
     /// See [`engine::WriteRate::disk_speed`].
     pub disk_speed: Option<u64>,
+    /// The median fsync latency, or zero if it is short.
+    pub fsync_latency: std::time::Duration,
 }
 
 /// The part of a ping that renews leases.

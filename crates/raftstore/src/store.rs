@@ -85,6 +85,7 @@ pub(crate) use reset::hard_state;
 pub use reset::{record_lost_log, recover_log, reset_if_rolled_back};
 pub use rollback::log_mark;
 pub(crate) use rollback::put_witnessed_marks;
+pub use write::rates::WriteLimits;
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
@@ -144,6 +145,7 @@ pub struct Store<A> {
     promises: promises::Promises,
     full_followers: full_followers::FullFollowers,
     rates: rates::WriteRates,
+    slow_disk: health::slow_disk::SlowDisk,
     repairs: repair::Repairs,
     shedding: leader_shedding::LeaderShedding,
     pub(crate) hibernator: hibernate::Hibernator,
@@ -210,6 +212,8 @@ impl<A> Store<A> {
                 self.publish_status();
             }
             Input::AvoidLeaders(is_requested) => self.shedding.is_requested = is_requested,
+            Input::EvictionOff(is_off) => self.shedding.is_eviction_off = is_off,
+            Input::FsyncLatency(latency) => self.slow_disk.fsync_latency = latency,
             Input::LightClients(has_light_clients) => {
                 self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
             }
@@ -356,11 +360,12 @@ impl<A> Store<A> {
             self.apply_queue.admit(&self.cx.config, peer);
 
             let may_send = |to| self.snapshots.may_send(region_id, to);
+            let mut appended_bytes = 0;
             if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
+                appended_bytes = ready.appended_bytes;
                 must_sync |= ready.must_sync;
                 if let Some((last_index, bytes)) = ready.delivered {
                     self.apply_queue.submit(peer, last_index, bytes, self.cx.ticks);
-                    self.rates.count(peer, bytes);
                 }
                 if let Some(region) = ready.snapshot_region() {
                     self.regions.reserve_installing(region);
@@ -374,6 +379,7 @@ impl<A> Store<A> {
             if !missed.is_empty() {
                 self.fetcher.request(&mut self.cx, region_id, missed);
             }
+            self.rates.count(&self.cx, region_id, appended_bytes);
         }
 
         let mark = if must_sync { self.marks.add_to(&self.cx, &mut batch) } else { None };

@@ -24,9 +24,10 @@ mod work;
 
 use std::{net::IpAddr, time::Duration};
 
+use raftstore::store::WriteLimits;
 use runtime::RateLimiter;
 pub use scheduler::Now;
-use types::{PeerId, marks::mutant};
+use types::{PeerId, StoreId, marks::mutant};
 pub use window::{Grant, Load};
 pub use work::{COST_BYTES, Caller, Client, Kind, Lane, Priority, Rejection, Work};
 
@@ -104,6 +105,8 @@ pub struct Controller<T> {
     report: Report,
     /// The cause of the last long wait.
     bottleneck: Option<Bottleneck>,
+    /// The store whose limit [`Lane::Follower`] applies.
+    paced_store: Option<StoreId>,
     next_cleanup: Duration,
 }
 
@@ -111,18 +114,34 @@ pub struct Controller<T> {
 struct LaneControl<T> {
     state: State,
     window: Window,
-    /// The store's write limit. It is refilled once per tick, so the waiting writes share an fsync.
+    /// The lane's write limit. It is refilled once per tick, so the waiting writes share an fsync.
     credit: RateLimiter,
     queue: Queue<T>,
     rejected: u64,
 }
 
+impl<T> LaneControl<T> {
+    fn set_limit(&mut self, now: Duration, limit: Option<u64>) {
+        // A new limit starts with the credit of one tick.
+        if self.credit.rate().is_none() {
+            self.credit.refill(now.saturating_sub(TICK));
+        }
+        self.credit.set_rate(limit.map_or(0, |limit| limit.max(1)));
+        self.credit.refill(now);
+        if limit.is_some() {
+            self.state.on_load(now);
+        }
+    }
+}
+
 impl<T> Controller<T> {
     /// Creates the controller of an idle store.
     pub fn new(limits: Limits) -> Controller<T> {
+        let write_queue_len = limits.write_queue_bytes / COST_BYTES;
         let lanes = Lane::ALL.map(|lane| {
             let (window, capacity) = match lane {
-                Lane::Write => (window::INITIAL, limits.write_queue_bytes / COST_BYTES),
+                Lane::Write => (window::INITIAL, write_queue_len),
+                Lane::Follower => (u32::MAX.into(), write_queue_len.div_ceil(2)),
                 Lane::Read => (limits.read_threads, limits.read_queue_len),
                 Lane::LongRead => (1, limits.read_queue_len),
                 Lane::Disk => (window::INITIAL_DISK, limits.read_queue_len),
@@ -144,6 +163,7 @@ impl<T> Controller<T> {
             rejected: Rejected::default(),
             report: Report::default(),
             bottleneck: None,
+            paced_store: None,
             next_cleanup: Duration::ZERO,
         }
     }
@@ -155,6 +175,11 @@ impl<T> Controller<T> {
             self.classify(work);
             self.neighbours.count(work);
         }
+    }
+
+    /// Returns the store whose regions' writes must pass [`Lane::Follower`] first, if there is one.
+    pub fn paced_store(&self) -> Option<StoreId> {
+        self.paced_store
     }
 
     /// Admits `work` if it does not have to wait.
@@ -279,15 +304,10 @@ impl<T> Controller<T> {
         load.has_light_clients |= self.has_light_clients(now);
         let writes = &mut self.lanes[Lane::Write as usize];
         writes.window.adapt(now, load, writes.state);
-        // A new limit starts with the credit of one tick.
-        if writes.credit.rate().is_none() {
-            writes.credit.refill(now.saturating_sub(TICK));
-        }
-        writes.credit.set_rate(load.write_limit.map_or(0, |limit| limit.max(1)));
-        writes.credit.refill(now);
-        if load.write_limit.is_some() {
-            writes.state.on_load(now);
-        }
+        let WriteLimits { all, follower } = load.write_limits;
+        writes.set_limit(now, all);
+        self.lanes[Lane::Follower as usize].set_limit(now, follower.map(|(_, limit)| limit));
+        self.paced_store = follower.map(|(store, _)| store);
         if let Some(depth) = load.disk_depth {
             self.lanes[Lane::Disk as usize].window.resize(depth);
         }
@@ -302,6 +322,7 @@ impl<T> Controller<T> {
                 let is_cpu_bound = !window.has_room(true) && load.is_busy();
                 let bottleneck = match lane {
                     Lane::Write if !is_cpu_bound => Bottleneck::DiskWrites,
+                    Lane::Follower => Bottleneck::DiskWrites,
                     Lane::Disk => Bottleneck::DiskReads,
                     Lane::Write | Lane::Read | Lane::LongRead => Bottleneck::Cpu,
                 };
@@ -395,8 +416,11 @@ impl<T> Controller<T> {
         // client-go, which sends no timeout, rolls back every key of a failed transaction in the
         // background. The secondaries wait for the primary, but nothing waits for an unlocked secondary.
         if work.kind == Kind::Rollback && work.timeout.is_none() {
-            let LaneControl { state, queue, .. } = &mut self.lanes[Lane::Write as usize];
-            work.is_secondary = (state.is_congested() && queue.cancel_prewrite(work))
+            let cancel = |lane: Lane| {
+                let LaneControl { state, queue, .. } = &mut self.lanes[lane as usize];
+                state.is_congested() && queue.cancel_prewrite(work)
+            };
+            work.is_secondary = [Lane::Write, Lane::Follower].into_iter().any(cancel)
                 || self.rejected.take(work).is_some_and(|rejected| rejected.is_secondary);
             if work.is_secondary && !mutant!("admission_hurries_rollbacks") {
                 work.kind = Kind::Background;

@@ -1,5 +1,5 @@
 //! Turns periodic samples of a store into its health report, and decides whether the store avoids
-//! leaders. Only the scheduler can compare stores, so it decides whether a slow store is evicted.
+//! leaders because of the scheduler.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,11 +7,10 @@ use raftstore::{StoreHealth, store::DiskSpace};
 use types::health::network::RoundTrips;
 use types::{
     DiskLevel, HealthReport,
-    health::{PROGRESS_TIMEOUT, Problem, ProblemKind, SLOW_FSYNC, STALL_THRESHOLD},
+    health::{
+        DISK_WINDOW, Eviction, PROGRESS_TIMEOUT, Problem, ProblemKind, SLOW_FSYNC, STALL_THRESHOLD,
+    },
 };
-
-/// The disk latency is the median of the samples in this period.
-const LATENCY_WINDOW: Duration = Duration::from_secs(10);
 
 /// The number of samples below which a single slow fsync could decide the median.
 const LATENCY_SAMPLES_MIN: usize = 3;
@@ -47,7 +46,7 @@ pub enum Condition {
     DiskLow,
     /// The disk is full.
     DiskFull,
-    /// Most fsyncs are slow.
+    /// The disk is slow, relative to those of the other replicas.
     DiskSlow,
     /// An fsync does not return.
     DiskHung,
@@ -112,7 +111,7 @@ pub struct HealthMonitor {
     /// The raftstore's tick count, and the time of the first sample that showed it.
     last_tick: (u64, Duration),
     last_scheduler_response: Duration,
-    is_evicted: bool,
+    eviction: Eviction,
 }
 
 impl HealthMonitor {
@@ -128,7 +127,7 @@ impl HealthMonitor {
             last_sample: now,
             last_tick: (0, now),
             last_scheduler_response: now,
-            is_evicted: false,
+            eviction: Eviction::default(),
         }
     }
 
@@ -177,9 +176,14 @@ impl HealthMonitor {
         self.last_scheduler_response = now;
     }
 
-    /// Records whether the scheduler keeps leaders off this store.
-    pub fn set_evicted(&mut self, is_evicted: bool) {
-        self.is_evicted = is_evicted;
+    /// Records what the scheduler has said about this store's leaders.
+    pub fn set_eviction(&mut self, eviction: Eviction) {
+        self.eviction = eviction;
+    }
+
+    /// Returns [`Eviction::is_off`].
+    pub fn is_eviction_off(&self) -> bool {
+        self.eviction.is_off
     }
 
     /// Returns the health for the next store heartbeat.
@@ -195,7 +199,7 @@ impl HealthMonitor {
     /// Returns true if other stores should lead this store's regions. Without the scheduler, a
     /// leader can neither split nor start async commits.
     pub fn avoids_leaders(&self) -> bool {
-        self.is_evicted || self.has(Condition::SchedulerUnreachable)
+        self.eviction.is_evicted || self.has(Condition::SchedulerUnreachable)
     }
 
     fn update_report(&mut self, now: Duration, sample: Sample) {
@@ -230,9 +234,9 @@ impl HealthMonitor {
         report.log_bytes = raftstore.log_bytes;
         report.apply_backlog_bytes = raftstore.apply_backlog_bytes;
         report.is_backlogged = raftstore.is_backlogged;
-        report.is_saturated = raftstore.is_saturated;
-        report.is_throughput_low = raftstore.is_throughput_low;
-        report.disk_speed = raftstore.disk_speed;
+        report.limits_writes = raftstore.limits_writes;
+        report.is_disk_slow = raftstore.is_disk_slow;
+        report.disk_speed_percent = raftstore.disk_speed_percent;
     }
 
     /// Returns the raftstore's problems, and those that the raftstore cannot see itself.
@@ -259,7 +263,7 @@ impl HealthMonitor {
         // A very slow disk finishes no fsync between two samples.
         let in_flight = (sample.fsync_age >= SLOW_FSYNC).then_some(sample.fsync_age);
         self.latencies.extend(sample.fsync_latency.or(in_flight).map(|latency| (now, latency)));
-        self.latencies.retain(|(at, _)| *at + LATENCY_WINDOW > now);
+        self.latencies.retain(|(at, _)| *at + DISK_WINDOW > now);
 
         if sample.fsync_age >= STALL_THRESHOLD {
             return sample.fsync_age;
@@ -277,8 +281,7 @@ impl HealthMonitor {
         match condition {
             Condition::DiskLow => report.disk == DiskLevel::Low,
             Condition::DiskFull => report.disk == DiskLevel::Full,
-            Condition::DiskSlow if self.has(condition) => report.disk_latency >= SLOW_FSYNC / 2,
-            Condition::DiskSlow => report.disk_latency >= SLOW_FSYNC,
+            Condition::DiskSlow => report.is_disk_slow,
             Condition::DiskHung => report.is_disk_hung(),
             Condition::Stalled => report.is_stalled(),
             Condition::Backlogged => report.is_backlogged,
@@ -286,7 +289,7 @@ impl HealthMonitor {
             Condition::StoresUnreachable => !report.unreachable_stores.is_empty(),
             Condition::SchedulerForwarded => report.is_forwarded,
             Condition::SchedulerUnreachable => now >= self.last_scheduler_response + CUT_OFF_AFTER,
-            Condition::Evicted => self.is_evicted,
+            Condition::Evicted => self.eviction.is_evicted,
             Condition::NoProgress => {
                 let mut kinds = report.problems.iter().flatten().map(|problem| problem.kind);
                 kinds.any(|kind| kind != ProblemKind::Starting && !kind.is_note())
@@ -327,22 +330,26 @@ mod tests {
     }
 
     #[test]
-    fn slow_disk_ignores_spikes_and_does_not_flap() {
-        let changes = changes(|second, sample| {
-            sample.fsync_latency = Some(Duration::from_millis(match second {
+    fn disk_latency_ignores_spikes() {
+        let mut monitor = HealthMonitor::new(Duration::ZERO, Duration::from_millis(100));
+        let mut slow_seconds = Vec::new();
+        for second in 0..60 {
+            let fsync_latency = Some(Duration::from_millis(match second {
                 0 | 7 | 8 => 900,
                 20..30 => 250,
-                30..45 => 90,
                 _ => 2,
             }));
-        });
-        assert_eq!(changes, [(25, Started(DiskSlow)), (49, Ended(DiskSlow))]);
+            let sample = Sample { fsync_latency, ..Sample::default() };
+            monitor.observe(Duration::from_secs(second), sample);
+            slow_seconds.extend((monitor.report().disk_latency >= SLOW_FSYNC).then_some(second));
+        }
+        assert_eq!(slow_seconds, (25..34).collect::<Vec<_>>());
     }
 
     #[test]
     fn hung_fsync_is_reported_before_it_returns() {
         let changes = changes(|second, sample| sample.fsync_age = Duration::from_secs(second));
-        assert_eq!(changes, [(3, Started(DiskSlow)), (5, Started(DiskHung))]);
+        assert_eq!(changes, [(5, Started(DiskHung))]);
     }
 
     #[test]
@@ -392,7 +399,7 @@ mod tests {
         monitor.on_scheduler_response(now);
         assert_eq!(monitor.observe(now, Sample::default()), [Ended(SchedulerUnreachable)]);
         assert!(!monitor.avoids_leaders());
-        monitor.set_evicted(true);
+        monitor.set_eviction(Eviction { is_evicted: true, is_off: false });
         assert!(monitor.avoids_leaders());
     }
 }

@@ -46,6 +46,7 @@ use transport::{AddressError, Addresses};
 use types::{
     ApiMode, ClusterId, Code, FeatureLevel, HealthReport, KeyMode, PeerId, Region, RegionId, Seen,
     StoreId, TimeStamp,
+    health::Eviction,
     safe_points::{KeyspaceSafePoints, SafePoints},
     timestamp::LOGICAL_BITS,
 };
@@ -447,11 +448,11 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Sends a store heartbeat. Returns true if the scheduler keeps leaders off the store.
+    /// Sends a store heartbeat. Returns whether the store should keep its leaders.
     ///
     /// # Errors
     /// Returns `StoreRemoved` if the store has been permanently removed from the cluster.
-    pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<bool> {
+    pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<Eviction> {
         let totals = &report.traffic.totals;
         let stats = pdpb::StoreStats {
             store_id: report.store_id.0,
@@ -478,7 +479,7 @@ impl SchedulerClient {
             stats: Some(stats),
             ..pdpb::StoreHeartbeatRequest::default()
         }));
-        Ok(response.is_evicted)
+        Ok(Eviction { is_evicted: response.is_evicted, is_off: response.is_eviction_off })
     }
 
     /// Reports a store's resolved timestamp. The store has applied all commits at or below this

@@ -1,8 +1,10 @@
 //! The health that a store reports to the scheduler in each store heartbeat, and the thresholds at
 //! which a disk or a store counts as faulty.
 //!
-//! The thresholds for disks are in ascending order. They differ because their reactions differ in
-//! cost: moving leaders is cheap, but an alarm or a silent replica needs stronger evidence.
+//! *Hung*, *full*, *corrupt* and *backlogged* are absolute. *Slow* is relative to the other replicas.
+//! docs/internals/sick-stores.md has the table of thresholds and reactions. The thresholds differ
+//! because their reactions differ in cost: moving leaders is cheap, but an alarm or a silent replica
+//! needs stronger evidence.
 
 pub mod network;
 
@@ -10,9 +12,28 @@ use std::time::Duration;
 
 use crate::{RegionId, StoreId};
 
-/// A store's disk is slow from this median fsync latency. The store loses its leaders if the other
-/// stores are much faster. A loaded hard disk takes about 30 ms.
+/// A saturated disk is slow below this percentage of its peers' throughput. Leaders pace their writes
+/// to a follower down to the same percentage, so only a slow disk falls behind.
+pub const SLOW_THROUGHPUT_PERCENT: u64 = 70;
+
+/// Any other disk is slow from this median fsync latency, if that is also [`SLOW_FSYNC_FACTOR`] times
+/// its peers' latency. A loaded hard disk takes about 30 ms.
 pub const SLOW_FSYNC: Duration = Duration::from_millis(100);
+
+/// Fsyncs on equal disks can differ by a smaller factor, because they queue behind other writes.
+pub const SLOW_FSYNC_FACTOR: u32 = 5;
+
+/// A disk's fsync latency and its throughput are measured over this period.
+pub const DISK_WINDOW: Duration = Duration::from_secs(10);
+
+/// A disk must look slow for this long before it counts as slow, and healthy for as long afterwards.
+pub const SLOW_DISK_DELAY: Duration = Duration::from_secs(12);
+
+/// A store whose applier is this far behind gets no further leaders.
+pub const APPLIER_BEHIND: Duration = Duration::from_secs(1);
+
+/// A store whose applier is this far behind is backlogged, and sheds its leaders.
+pub const APPLIER_BACKLOG: Duration = Duration::from_secs(2);
 
 /// A scheduler's disk is slow if all its writes take this long. It has no other disks to compare
 /// with, so it leaves a wider margin than a store.
@@ -31,7 +52,8 @@ pub const HARMFUL_FSYNC: Duration = Duration::from_millis(500);
 pub const SLOW_RAFT_WRITE: Duration = Duration::from_millis(800);
 
 /// A disk is reported as hung once an fsync has been in flight for this long. The engine and the applier
-/// count as stalled after the same time. A busy cloud disk can take a second or two.
+/// count as stalled after the same time, and the store's leaders then reject new data. A busy cloud
+/// disk can take a second or two.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// A node stops counting on a write that has been in flight for this long. The cluster must keep
@@ -47,6 +69,44 @@ pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between two probes of the same kind on one store.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Asserts at compile time that the thresholds are in ascending order.
+const fn assert_ascending(thresholds: &[Duration]) {
+    if let [first, rest @ ..] = thresholds
+        && let [second, ..] = rest
+    {
+        assert!(first.as_nanos() < second.as_nanos(), "thresholds must be in ascending order");
+        assert_ascending(rest);
+    }
+}
+
+const _: () = {
+    // A costlier reaction needs a longer fsync.
+    assert_ascending(&[
+        SLOW_FSYNC,
+        SLOW_SCHEDULER_WRITE,
+        WIDE_BOUND_FSYNC,
+        HARMFUL_FSYNC,
+        SLOW_RAFT_WRITE,
+        STALL_THRESHOLD,
+        HUNG_WRITE,
+    ]);
+    // A store stops taking leaders before it sheds them, and sheds them before it rejects writes.
+    assert_ascending(&[APPLIER_BEHIND, APPLIER_BACKLOG, STALL_THRESHOLD]);
+    // Stores notice a common slowdown up to a window apart. The first must not count as slow.
+    assert_ascending(&[DISK_WINDOW, SLOW_DISK_DELAY]);
+    // An equal disk is never slow, and leaders never outrun a quorum.
+    assert!(SLOW_THROUGHPUT_PERCENT < 100 && SLOW_FSYNC_FACTOR > 1);
+};
+
+/// What a heartbeat response tells a store about its leaders.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Eviction {
+    /// Whether the store should give its leaders away.
+    pub is_evicted: bool,
+    /// Whether the operator has turned automatic eviction off. A slow store then keeps its leaders.
+    pub is_off: bool,
+}
 
 /// Which writes a store's free disk space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -203,14 +263,12 @@ pub struct HealthReport {
     pub apply_backlog_bytes: u64,
     /// Whether the store rejects new entries until it has worked off its backlog.
     pub is_backlogged: bool,
-    /// Whether the store limits its writers, and flushes about as fast as the other stores. Its
-    /// load then explains a long `disk_latency`.
-    pub is_saturated: bool,
-    /// Whether the store limits its writers, and flushes much more slowly than the stores that it
-    /// exchanges messages with. It then gives its leaders away.
-    pub is_throughput_low: bool,
-    /// The speed of the store's recent flushes in bytes per second, if there were any.
-    pub disk_speed: Option<u64>,
+    /// Whether the store's disk is slow, relative to the stores that replicate the same writes.
+    pub is_disk_slow: bool,
+    /// The throughput of the disk as a percentage of those stores' throughput, if both are known.
+    pub disk_speed_percent: Option<u64>,
+    /// Whether the store's engine asks its writers to slow down.
+    pub limits_writes: bool,
     /// Whether the store reaches the scheduler leader only through another scheduler member.
     pub is_forwarded: bool,
     /// The size of the files that do not have the newest encryption key yet, or `None` if the store

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use types::KeyRange;
+use types::{KeyRange, health::DISK_WINDOW};
 
 use super::{
     planner::{Load, TIER_RUNS_MIN, sweep_threshold},
@@ -21,17 +21,11 @@ use crate::{ColumnFamily, Options, PerCf, Result, WriteRate};
 /// because they measure the latency of fsyncs instead of the bandwidth.
 const CHUNK_BYTES: u64 = 256 << 10;
 
-/// The speed of compactions is the average over about this much of their running time.
-const SPEED_PERIOD: Duration = Duration::from_secs(10);
-
 /// A flush has no speed before this age. A fast disk has finished it by then.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
 
-/// The speed of the last flush describes the disk for this long.
-const FLUSH_SPEED_EXPIRY: Duration = Duration::from_secs(120);
-
-/// A healthy store compacts at least at this fraction (1/n) of the speed of its flushes.
-const COMPACTION_SLOWDOWN_MAX: f64 = 3.0;
+/// The last measurement describes an idle disk for this long.
+const SPEED_EXPIRY: Duration = Duration::from_secs(120);
 
 /// A quiet engine accepts this many write buffers without a limit.
 const BURST_BUFFERS: u64 = 10;
@@ -110,7 +104,7 @@ pub(super) fn excess_runs(runs: &Runs, runs_max: usize) -> usize {
 
 /// Returns the progress that a compaction reports for `bytes`. A move borrows from compactions
 /// instead of slowing the writers, because the debt of a region leaves with it.
-pub(super) fn credited_bytes(bytes: u64, is_moving: bool) -> u64 {
+pub(crate) fn credited_bytes(bytes: u64, is_moving: bool) -> u64 {
     if is_moving { bytes * MOVING_PERCENT / 100 } else { bytes }
 }
 
@@ -122,6 +116,35 @@ impl Chunk {
     pub(super) fn add(&mut self, bytes: u64) -> Option<u64> {
         self.0 += bytes;
         (self.0 >= CHUNK_BYTES).then(|| std::mem::take(&mut self.0))
+    }
+}
+
+/// The average speed of some jobs, over about the last [`DISK_WINDOW`] of their running time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Speed {
+    /// The decaying sums of the progress, and of the time that it took.
+    bytes: f64,
+    seconds: f64,
+    /// The end of the time that `seconds` covers.
+    counted_until: Duration,
+}
+
+impl Speed {
+    /// Records the progress of a job that started at `started_at`. Parallel jobs share the time.
+    fn add(&mut self, now: Duration, started_at: Duration, bytes: u64) {
+        let elapsed = now.saturating_sub(started_at.max(self.counted_until));
+        self.counted_until = self.counted_until.max(now);
+
+        let decay = (-elapsed.div_duration_f64(DISK_WINDOW)).exp();
+        self.bytes = self.bytes * decay + bytes as f64;
+        self.seconds = self.seconds * decay + elapsed.as_secs_f64();
+    }
+
+    /// Returns the bytes per second. Jobs that have been due since `due_at` count the time since
+    /// their last progress, so that the speed falls if the disk hangs.
+    fn get(&self, now: Duration, due_at: Option<Duration>) -> Option<f64> {
+        let waited = now.saturating_sub(due_at.unwrap_or(now).max(self.counted_until));
+        (self.seconds > 0.0).then(|| self.bytes / (self.seconds + waited.as_secs_f64()))
     }
 }
 
@@ -139,13 +162,15 @@ pub(super) struct Meter {
     debts: PerCf<Debt>,
     average_debt: f64,
     smoothing_bytes: u64,
-    /// The decaying sums of the bytes that compactions have read, and of the seconds that took.
-    compacted: (f64, f64),
-    /// The time of the last progress of any compaction.
-    compacted_at: Duration,
+    /// The time at which the current debt began.
+    in_debt_since: Duration,
+    /// The speed at which compactions read.
+    compactions: Speed,
+    /// The speed of flushes and compactions together.
+    disk: Speed,
     flush: Option<Flush>,
-    /// The speed of the last large flush, and the time at which it ended.
-    last_flush: Option<(f64, Duration)>,
+    /// The time at which the last large flush ended.
+    large_flush_at: Option<Duration>,
     /// A smaller flush spends too much of its time in fsyncs to show the speed of the disk.
     large_flush_bytes: u64,
     burst_bytes: u64,
@@ -159,10 +184,11 @@ impl Meter {
             debts: PerCf::default(),
             average_debt: 0.0,
             smoothing_bytes: SMOOTHING_SSTS * options.sst_bytes,
-            compacted: (0.0, 0.0),
-            compacted_at: Duration::ZERO,
+            in_debt_since: Duration::ZERO,
+            compactions: Speed::default(),
+            disk: Speed::default(),
             flush: None,
-            last_flush: None,
+            large_flush_at: None,
             large_flush_bytes: options.memtable_bytes / 4,
             burst_bytes: BURST_BUFFERS * options.memtable_bytes,
             flushed_bytes: 0,
@@ -180,7 +206,7 @@ impl Meter {
 
     pub(super) fn set_debt(&mut self, now: Duration, cf: ColumnFamily, debt: Debt) {
         if self.debt() == 0.0 {
-            self.compacted_at = now;
+            self.in_debt_since = now;
         }
         self.debts[cf as usize] = debt;
         self.average_debt = self.average_debt.max(self.debt() - SMOOTHING_LAG_MAX);
@@ -192,15 +218,16 @@ impl Meter {
     }
 
     /// Records that a compaction, which started at `started_at`, has read another chunk.
-    pub(super) fn on_compacted(&mut self, now: Duration, started_at: Duration, bytes: u64) {
-        // Parallel compactions share the time.
-        let elapsed = now.saturating_sub(started_at.max(self.compacted_at));
-        self.compacted_at = self.compacted_at.max(now);
-
-        let decay = (-elapsed.div_duration_f64(SPEED_PERIOD)).exp();
-        let (total_bytes, seconds) = self.compacted;
-        self.compacted =
-            (total_bytes * decay + bytes as f64, seconds * decay + elapsed.as_secs_f64());
+    pub(super) fn on_compacted(
+        &mut self,
+        now: Duration,
+        started_at: Duration,
+        bytes: u64,
+        is_moving: bool,
+    ) {
+        self.disk.add(now, started_at, bytes);
+        let bytes = credited_bytes(bytes, is_moving);
+        self.compactions.add(now, started_at, bytes);
 
         let weight = (bytes as f64 / self.smoothing_bytes as f64).min(1.0);
         self.average_debt += (self.debt() - self.average_debt) * weight;
@@ -223,23 +250,29 @@ impl Meter {
         self.flush = Some(Flush { started_at: now, bytes, written: 0 });
     }
 
-    pub(super) fn on_flushed(&mut self, bytes: u64) {
-        if let Some(flush) = &mut self.flush {
-            flush.written += bytes;
+    pub(super) fn on_flushed(&mut self, now: Duration, bytes: u64) {
+        let Some(flush) = &mut self.flush else { return };
+        flush.written += bytes;
+        if flush.bytes >= self.large_flush_bytes {
+            self.disk.add(now, flush.started_at, bytes);
         }
     }
 
     pub(super) fn finish_flush(&mut self, now: Duration) {
-        let Some(Flush { started_at, bytes, written }) = self.flush.take() else { return };
-        if written >= self.large_flush_bytes.max(1) && now > started_at {
-            self.last_flush = Some((bytes as f64 / (now - started_at).as_secs_f64(), now));
+        let Some(Flush { started_at, written, .. }) = self.flush.take() else { return };
+        if written >= self.large_flush_bytes.max(1) {
+            // The last fsync is part of the flush.
+            self.disk.add(now, started_at, 0);
+            self.large_flush_at = Some(now);
         }
     }
 
     pub(super) fn rate(&self, now: Duration, load: Load) -> WriteRate {
-        let compaction_speed = self.compaction_speed(now);
+        let in_debt_since = (self.debt() > 0.0).then_some(self.in_debt_since);
+        let compaction_speed = self.compactions.get(now, in_debt_since);
         let largest = self.debts.iter().max_by_key(|debt| debt.bytes).expect("an engine has CFs");
-        let capacity = compaction_speed.map(|speed| speed / largest.cost.max(1.0));
+        let cost = largest.cost.max(1.0);
+        let capacity = compaction_speed.map(|speed| speed / cost);
 
         let debt = if load == Load::Busy { self.average_debt } else { 0.0 };
         let is_limited = debt >= DEBT_MIN && self.flushed_bytes >= self.burst_bytes;
@@ -248,38 +281,27 @@ impl Meter {
         // A flush that has not reported a chunk yet has written at most one.
         let flush =
             self.flush.filter(|it| it.bytes >= CHUNK_BYTES && now >= it.started_at + FLUSH_GRACE);
-        let running = flush.map(|Flush { started_at, bytes, written }| {
-            let speed = written.max(CHUNK_BYTES) as f64 / (now - started_at).as_secs_f64();
-            (speed, bytes.saturating_sub(written).max(CHUNK_BYTES) as f64 / speed)
+        let flush_time_left = flush.map(|Flush { started_at, bytes, written }| {
+            let left = bytes.saturating_sub(written).max(CHUNK_BYTES);
+            (now - started_at).mul_f64(left as f64 / written.max(CHUNK_BYTES) as f64)
         });
-        let last_flush = self.last_flush.filter(|(_, at)| now < *at + FLUSH_SPEED_EXPIRY);
-        let is_large = flush.is_some_and(|flush| flush.bytes >= self.large_flush_bytes);
-        let running_speed = running.filter(|_| is_large).map(|(speed, _)| speed);
-        let flush_speed = running_speed.or(last_flush.map(|(speed, _)| speed));
 
-        // Only compactions show that a disk reads slowly.
-        let by_compactions = compaction_speed.filter(|_| is_limited).unwrap_or(f64::INFINITY);
-        let disk_speed =
-            flush_speed.map(|speed| speed.min(COMPACTION_SLOWDOWN_MAX * by_compactions));
+        let due_at = in_debt_since.into_iter().chain(flush.map(|it| it.started_at)).min();
+        let is_recent = |at: Duration| now < at + SPEED_EXPIRY;
+        let is_measured = due_at.is_some() || is_recent(self.disk.counted_until);
+        let disk_speed = self.disk.get(now, due_at).filter(|_| is_measured);
 
         let round = |rate: f64| (rate as u64).max(1);
         WriteRate {
             limit: limit.map(round),
             capacity: capacity.map(round),
             disk_speed: disk_speed.map(round),
+            work_percent: (100.0 * (1.0 + cost)) as u64,
             debt_percent: (100.0 * debt) as u64,
-            is_busy: load == Load::Busy && last_flush.is_some(),
-            flush_time_left: running.map(|(_, seconds)| Duration::from_secs_f64(seconds)),
+            is_busy: load == Load::Busy && self.large_flush_at.is_some_and(is_recent),
+            flush_time_left,
+            is_moving: false,
         }
-    }
-
-    /// Returns the bytes that compactions read per second. The time since their last progress
-    /// counts while they are in debt, so that the speed falls if the disk hangs.
-    fn compaction_speed(&self, now: Duration) -> Option<f64> {
-        let (bytes, seconds) = self.compacted;
-        let waited = now.saturating_sub(self.compacted_at).as_secs_f64();
-        let waited = if self.debt() > 0.0 { waited } else { 0.0 };
-        (seconds > 0.0).then(|| bytes / (seconds + waited))
     }
 }
 
@@ -299,12 +321,12 @@ mod tests {
         let mut meter = Meter::new(&Options::default());
         for _ in 0..flushed_buffers {
             meter.start_flush(Duration::ZERO, 32 * MIB, 32 * MIB, Load::Busy);
-            meter.on_flushed(32 * MIB);
+            meter.on_flushed(Duration::ZERO, 32 * MIB);
             meter.finish_flush(seconds(1));
         }
         meter.set_debt(Duration::ZERO, CF, Debt { level, cost: 2.0, bytes: 1 });
         for second in 1..=100 {
-            meter.on_compacted(seconds(second), Duration::ZERO, 20 * MIB);
+            meter.on_compacted(seconds(second), Duration::ZERO, 20 * MIB, false);
         }
         meter
     }
@@ -333,12 +355,31 @@ mod tests {
     #[test]
     fn hung_disk_loses_its_speed() {
         let mut meter = in_debt(1.0, 10);
-        assert_eq!(meter.rate(seconds(100), Load::Busy).disk_speed, Some(32 * MIB));
+        let speed_mib = |meter: &Meter, second| {
+            meter.rate(seconds(second), Load::Busy).disk_speed.map(|it| (it + MIB / 2) / MIB)
+        };
+        assert_eq!((speed_mib(&meter, 100), speed_mib(&meter, 140)), (Some(20), Some(4)));
         assert_eq!(limit_mib(&meter, 140), Some(2));
 
         meter.start_flush(seconds(100), 32 * MIB, 32 * MIB, Load::Busy);
-        meter.on_flushed(8 * MIB);
-        let rate = meter.rate(seconds(104), Load::Busy);
-        assert_eq!((rate.disk_speed, rate.flush_time_left), (Some(2 * MIB), Some(seconds(12))));
+        meter.on_flushed(seconds(104), 8 * MIB);
+        assert_eq!(meter.rate(seconds(104), Load::Busy).flush_time_left, Some(seconds(12)));
+    }
+
+    #[test]
+    fn flush_that_takes_the_disk_from_compactions_leaves_its_speed_unchanged() {
+        let mut meter = in_debt(1.0, 10);
+        meter.start_flush(seconds(100), 200 * MIB, 200 * MIB, Load::Busy);
+        for second in 101..=110 {
+            meter.on_flushed(seconds(second), 20 * MIB);
+        }
+        meter.finish_flush(seconds(110));
+
+        let rate = meter.rate(seconds(110), Load::Busy);
+        assert_eq!(rate.disk_speed.map(|it| (it + MIB / 2) / MIB), Some(20));
+        assert_eq!(rate.capacity_at(30 * MIB), 10 * MIB);
+
+        meter.forgive(CF);
+        assert_eq!(meter.rate(seconds(110) + SPEED_EXPIRY, Load::Quiet).disk_speed, None);
     }
 }

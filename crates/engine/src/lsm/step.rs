@@ -16,7 +16,7 @@ use super::{
     damage::Hole,
     merge::Merge,
     planner::{Job, SMALL_OUTPUT_BYTES},
-    rate::{Chunk, credited_bytes},
+    rate::Chunk,
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
     space::Purpose,
@@ -175,8 +175,9 @@ impl Core {
         let mut chunk = Chunk::default();
         let mut on_read = |entry: &Entry| {
             if let Some(bytes) = chunk.add(entry_bytes(entry)) {
-                let bytes = credited_bytes(bytes, self.files.caches.pacer.is_moving());
-                self.compactor.record(|meter, now, _| meter.on_compacted(now, started_at, bytes));
+                let is_moving = self.files.caches.pacer.is_moving();
+                self.compactor
+                    .record(|meter, now, _| meter.on_compacted(now, started_at, bytes, is_moving));
             }
         };
 

@@ -38,6 +38,8 @@ pub(crate) struct Persisting {
     /// Whether the Ready needs an fsync. If not, the Ready counts as durable as soon as all earlier
     /// Readies are durable.
     pub(crate) must_sync: bool,
+    /// The size of the entries that the Ready appends to the log.
+    pub(crate) appended_bytes: u64,
     /// The last index and the size of the entries that the Ready has passed to the applier.
     pub(crate) delivered: Option<(u64, usize)>,
 }
@@ -96,6 +98,7 @@ impl Peer {
         if let Some(hard_state) = hard_state {
             batch.put_state(region.0, hard_state.encode());
         }
+        let appended_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
         if !entries.is_empty() {
             batch.append(region.0, entries.into_iter().map(to_log).collect());
         }
@@ -128,7 +131,7 @@ impl Peer {
             messages: messages_after_persist,
             snapshot,
         };
-        Ok(Some(Persisting { ready, unsent, must_sync, delivered }))
+        Ok(Some(Persisting { ready, unsent, must_sync, appended_bytes, delivered }))
     }
 
     /// Starts the log at a received snapshot in `batch`, and marks the peer as installing it.

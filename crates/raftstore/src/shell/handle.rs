@@ -104,6 +104,16 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::AvoidLeaders(avoid)));
     }
 
+    /// See [`Input::EvictionOff`].
+    pub fn set_eviction_off(&self, is_off: bool) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::EvictionOff(is_off)));
+    }
+
+    /// See [`Input::FsyncLatency`].
+    pub fn set_fsync_latency(&self, latency: Duration) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::FsyncLatency(latency)));
+    }
+
     /// See [`Input::LightClients`].
     pub fn announce_light_clients(&self, has_any: bool) {
         self.inbox.push_unbounded(InboxItem::Input(Input::LightClients(has_any)));

@@ -2,6 +2,7 @@
 //!
 //! - `watchdog.rs` finds the replicas that make no progress.
 //! - `prober.rs` tests leaders that no client uses.
+//! - `slow_disk.rs` compares the disk with those of the other replicas.
 //! - `leader_shedding.rs` moves leaders away from an impaired store or replica.
 //! - `repair.rs` rebuilds corrupt replicas.
 //! - `removal_guard.rs` protects the last intact replica of a region.
@@ -10,25 +11,20 @@ pub(super) mod leader_shedding;
 pub(super) mod prober;
 mod removal_guard;
 pub(super) mod repair;
+pub(super) mod slow_disk;
 pub(super) mod watchdog;
 
-use types::{PeerId, PeerRole, RegionError, RegionId, StoreId, health::Problem};
+use types::{
+    PeerId, PeerRole, RegionError, RegionId, StoreId,
+    health::{APPLIER_BACKLOG, APPLIER_BEHIND, HUNG_WRITE, Problem, STALL_THRESHOLD},
+};
 
-use super::{Context, DiskSpace, Store};
-use crate::{message::StoreStatus, peer::Peer};
+use self::slow_disk::PeerDisk;
+use super::{Context, DiskSpace, Store, WriteLimits};
+use crate::{config::whole_ticks, message::StoreStatus, peer::Peer};
 
 /// The maximum number of corrupt regions that a store lists.
 const LISTED_REGIONS_MAX: usize = 256;
-
-/// A store whose applier is this many ticks behind gets no further leaders.
-const BEHIND_TICKS: u64 = 10;
-
-/// A store whose applier is this many ticks behind sheds its leaders.
-const STALLED_TICKS: u64 = 20;
-
-/// Leaders reject new data when the applier is this many ticks behind. The write rate keeps a
-/// working store from getting there.
-const REJECTION_TICKS: u64 = 50;
 
 /// A store's own view of its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,15 +56,17 @@ pub struct StoreHealth {
     pub apply_stalled_ticks: u64,
     /// Whether the store takes no writes until it has persisted or applied more of its log.
     pub is_backlogged: bool,
-    /// Whether the store limits its writers, and flushes about as fast as the other stores.
-    pub is_saturated: bool,
-    /// Whether the store limits its writers, and flushes much more slowly than the other stores.
-    pub is_throughput_low: bool,
-    /// The speed of the engine's recent flushes, in bytes per second.
-    pub disk_speed: Option<u64>,
+    /// See [`types::HealthReport::is_disk_slow`].
+    pub is_disk_slow: bool,
+    /// See [`types::HealthReport::disk_speed_percent`].
+    pub disk_speed_percent: Option<u64>,
+    /// See [`types::HealthReport::limits_writes`].
+    pub limits_writes: bool,
     /// Whether another store reports [`StoreStatus::has_light_clients`].
     pub others_have_light_clients: bool,
-    /// The bytes per second at which the store should admit writes, so that all replicas keep up.
+    /// The limits that admission control should apply.
+    pub write_limits: WriteLimits,
+    /// The bytes per second that those limits allow in total.
     pub write_limit: Option<u64>,
 }
 
@@ -95,17 +93,18 @@ impl<A> Store<A> {
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
             is_backlogged: self.backlog.is_backlogged(),
-            is_saturated: self.rates.is_saturated(),
-            is_throughput_low: self.rates.is_slow(),
-            disk_speed: self.rates.engine.disk_speed,
+            is_disk_slow: self.slow_disk.is_slow(),
+            disk_speed_percent: self.slow_disk.speed_percent(&self.rates.engine),
+            limits_writes: self.rates.engine.limit.is_some(),
             others_have_light_clients: others.any(|(_, status)| status.has_light_clients),
+            write_limits: self.rates.limits(),
             write_limit: self.rates.limit(),
         }
     }
 
-    /// Returns [`StoreHealth::write_limit`].
-    pub fn write_limit(&self) -> Option<u64> {
-        self.rates.limit()
+    /// Returns [`StoreHealth::write_limits`].
+    pub fn write_limits(&self) -> WriteLimits {
+        self.rates.limits()
     }
 
     /// Checks the store's health, and reacts to its own and the other stores' problems.
@@ -113,7 +112,7 @@ impl<A> Store<A> {
         self.apply_queue.tick(&self.cx, &self.merger, self.regions.installing_count() > 0);
         self.backlog.tick(&mut self.cx, !self.unpersisted.is_empty());
         self.tick_repairs();
-        self.rates.tick(&self.cx);
+        self.tick_disk();
         self.fetcher.tick(self.rates.limit());
         self.publish_status();
 
@@ -126,22 +125,45 @@ impl<A> Store<A> {
         self.tick_prober();
     }
 
+    /// Compares the disk with those of the other replicas, and updates the write limits.
+    fn tick_disk(&mut self) {
+        let Context { config, links, ticks, .. } = &self.cx;
+        let describe = |store| {
+            let status = links.status(store);
+            PeerDisk {
+                shared_bytes: self.rates.shared_bytes(store),
+                speed: status.and_then(|status| status.disk_speed),
+                fsync_latency: status.map(|status| status.fsync_latency).unwrap_or_default(),
+            }
+        };
+        let mut peers: Vec<_> = links.reachable_stores(config, *ticks).map(describe).collect();
+        self.slow_disk.tick(&self.rates.engine, &mut peers);
+
+        // A store that must keep its leaders cannot afford to fall behind.
+        let floor = self.slow_disk.floor(&self.rates.engine);
+        let floor = floor.filter(|_| !self.shedding.is_eviction_off);
+        let is_compared = self.slow_disk.is_slow() || !self.slow_disk.announced_latency().is_zero();
+        self.rates.tick(&self.cx, floor, is_compared);
+    }
+
     pub(super) fn publish_status(&mut self) {
         let is_backlogged = self.backlog.is_backlogged();
         let lag = self.apply_queue.lag(self.cx.ticks);
-        let is_too_slow = is_backlogged || lag > STALLED_TICKS || self.rates.is_slow();
-        let (write_share, disk_speed) = self.rates.announcement(&self.local_status);
+        let lag_max = if self.shedding.is_eviction_off { HUNG_WRITE } else { APPLIER_BACKLOG };
+        let is_stuck = is_backlogged || lag > whole_ticks(lag_max);
+
         let corrupt = self.repairs.corrupt.iter().copied();
-        let status = StoreStatus {
+        let mut status = StoreStatus {
             disk_space: self.disk_space,
             is_backlogged,
-            avoids_leaders: self.shedding.is_requested || is_too_slow,
+            avoids_leaders: self.shedding.is_requested || is_stuck,
             corrupt_regions: corrupt.take(LISTED_REGIONS_MAX).collect(),
             has_light_clients: self.local_status.has_light_clients,
-            is_applier_behind: lag > BEHIND_TICKS,
-            write_share,
-            disk_speed,
+            is_applier_behind: lag > whole_ticks(APPLIER_BEHIND),
+            fsync_latency: self.slow_disk.announced_latency(),
+            ..StoreStatus::default()
         };
+        self.rates.announce(&self.local_status, &mut status);
         self.send_status(status);
     }
 
@@ -192,7 +214,7 @@ impl<A> Store<A> {
 
         // Commits and rollbacks are exempt, because they release locks.
         let delay = self.apply_queue.delay(self.cx.ticks);
-        if required == DiskSpace::Sufficient && delay > REJECTION_TICKS {
+        if required == DiskSpace::Sufficient && delay > whole_ticks(STALL_THRESHOLD) {
             return Err(leader.busy("the storage engine cannot keep up with writes"));
         }
 

@@ -199,6 +199,7 @@ impl<A> Store<A> {
             promises,
             full_followers: Default::default(),
             rates: Default::default(),
+            slow_disk: Default::default(),
             repairs: Default::default(),
             shedding: Default::default(),
             hibernator,

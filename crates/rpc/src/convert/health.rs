@@ -35,9 +35,9 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         log_bytes: report.log_bytes,
         apply_backlog_bytes: report.apply_backlog_bytes,
         is_backlogged: report.is_backlogged,
-        is_saturated: report.is_saturated,
-        is_throughput_low: report.is_throughput_low,
-        disk_speed: report.disk_speed,
+        limits_writes: report.limits_writes,
+        is_disk_slow: report.is_disk_slow,
+        disk_speed_percent: report.disk_speed_percent,
         is_forwarded: report.is_forwarded,
         stale_key_bytes: report.stale_key_bytes,
         master_key: report.master_key.clone(),
@@ -69,9 +69,9 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.log_bytes = health.log_bytes;
     report.apply_backlog_bytes = health.apply_backlog_bytes;
     report.is_backlogged = health.is_backlogged;
-    report.is_saturated = health.is_saturated;
-    report.is_throughput_low = health.is_throughput_low;
-    report.disk_speed = health.disk_speed;
+    report.limits_writes = health.limits_writes;
+    report.is_disk_slow = health.is_disk_slow;
+    report.disk_speed_percent = health.disk_speed_percent;
     report.is_forwarded = health.is_forwarded;
     report.stale_key_bytes = health.stale_key_bytes;
     report.master_key.clone_from(&health.master_key);
@@ -130,9 +130,9 @@ mod tests {
             log_bytes: 10,
             apply_backlog_bytes: 11,
             is_backlogged: true,
-            is_saturated: true,
-            is_throughput_low: true,
-            disk_speed: Some(12),
+            limits_writes: true,
+            is_disk_slow: true,
+            disk_speed_percent: Some(12),
             is_forwarded: true,
             stale_key_bytes: Some(0),
             master_key: "old".to_owned(),

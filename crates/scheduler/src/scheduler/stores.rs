@@ -205,9 +205,15 @@ impl Scheduler {
         self.cluster_response(self.stores.manually_evicted_stores())
     }
 
-    /// Returns whether a store is evicted. The response to its heartbeat must pass this on.
+    /// Returns whether a store is evicted.
     pub fn is_evicted(&self, id: StoreId) -> bool {
         self.stores.is_evicted(id)
+    }
+
+    /// Returns what the response to a store's heartbeat must say about its leaders.
+    pub fn eviction(&self, id: StoreId) -> types::health::Eviction {
+        let is_off = !self.schedule_config().enable_evict_slow_store;
+        types::health::Eviction { is_evicted: self.is_evicted(id), is_off }
     }
 
     /// Assigns labels to a store, and keeps its other labels. An empty value removes a label, but

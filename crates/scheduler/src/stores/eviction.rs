@@ -139,16 +139,13 @@ impl Health<'_> {
         self.store(id).is_some_and(|known| self.now < known.eviction.probation_end)
     }
 
-    /// Returns whether a majority of the stores is well, and could take over the leaders of `sick`.
-    fn can_evict(&self, sick: StoreId) -> bool {
-        let slow_latency = self.slow_latency();
+    /// Returns whether a majority of the stores is well, and could take over more leaders.
+    fn can_evict(&self) -> bool {
         let can_take_over = |id: &StoreId| {
             // A distant site must not prevent the eviction of a sick store for good.
-            self.is_well(*id, slow_latency)
-                && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
+            self.is_well(*id) && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
         };
-        let stores = self.yardsticks(sick);
-        2 * stores.iter().copied().filter(can_take_over).count() > stores.len()
+        2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
             || mutant!("busy_store_is_evicted")
     }
 }
@@ -197,7 +194,7 @@ impl Stores {
     ) -> Option<Record> {
         let health = self.health(context);
         let mut progress = self.known[&id].eviction.clone();
-        let is_well = health.is_well(id, health.slow_latency()) && !health.is_far(id);
+        let is_well = health.is_well(id) && !health.is_far(id);
         let is_unfit = health.is_sick(id) || health.stays_far(id);
         progress.well_since = is_well.then(|| progress.well_since.unwrap_or(now));
 
@@ -209,7 +206,7 @@ impl Stores {
                 progress.last_eviction = Some((now, probation));
                 record = Some(self.put_automatic_eviction(id, None));
             }
-        } else if is_enabled && !is_well && is_unfit && health.can_evict(id) {
+        } else if is_enabled && !is_well && is_unfit && health.can_evict() {
             let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
             let first = health.config.eviction_probation;
             let probation = relapse.map_or(first, |(_, last)| PROBATION_MAX.min(4 * last));

@@ -1,25 +1,19 @@
 //! Diagnoses stores that still send heartbeats but do not work properly.
 //!
 //! A *symptom* is something wrong in one heartbeat. It becomes a [`Fault`] once heartbeats have
-//! shown it for `sick_store_time`, so a load spike is neither reported nor acted on. A disk is slow
-//! only relative to the other stores' disks, and the same holds for a network. Nothing here is
-//! persisted.
+//! shown it for `sick_store_time`, so a load spike is neither reported nor acted on. A store
+//! judges by itself whether its disk is slow, and that verdict is a fault at once. A network is slow
+//! only relative to those of the other stores. Nothing here is persisted.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use types::{HealthReport, RegionId, StoreId, health::SLOW_FSYNC, marks::mutant};
+use types::{HealthReport, RegionId, StoreId, marks::mutant};
 
 use super::{
     KnownStore,
     health::{Health, Liveness},
     store::StoreState,
 };
-
-/// A disk is slow only if the median store's fsyncs or flushes are this many times as fast.
-const SLOW_FACTOR: u32 = 5;
-
-/// From this many written bytes per second, a store's own load may explain its fsync latency.
-const LOADED_BYTES_MIN: f64 = 256.0 * 1024.0;
 
 /// An abnormal state of a running store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,7 +103,7 @@ impl Fault {
 /// The current symptoms of one store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Symptoms {
-    disk: Symptom,
+    hung_disk: Symptom,
     backlog: Symptom,
     scheduler_link: Symptom,
     /// The store is far from the others, and its latency has risen.
@@ -160,11 +154,6 @@ impl<'a> Health<'a> {
     /// Returns a store's symptoms after its heartbeat with `report`.
     pub(crate) fn diagnose(&self, known: &KnownStore, report: &HealthReport) -> Symptoms {
         let old = &known.symptoms;
-        // Fsyncs on a saturated disk can take a hundred times as long as just below its limit.
-        let is_busy = report.is_saturated && !mutant!("busy_store_is_evicted");
-        let is_slow = report.is_disk_hung()
-            || self.has_low_throughput(report)
-            || (!is_busy && report.disk_latency >= self.slow_latency_of(known.store.id));
         let is_far = self.is_far(known.store.id);
         let has_risen = report.network.is_some_and(|latency| latency.has_risen());
 
@@ -173,77 +162,13 @@ impl<'a> Health<'a> {
         let link = |other| old.store_links.get(&other).copied().unwrap_or_default();
 
         Symptoms {
-            disk: old.disk.observe(is_slow, self),
+            hung_disk: old.hung_disk.observe(report.is_disk_hung(), self),
             backlog: old.backlog.observe(has_backlog(report), self),
             scheduler_link: old.scheduler_link.observe(report.is_forwarded, self),
             network: old.network.observe(is_far && has_risen, self),
             distance: old.distance.observe(is_far, self),
             store_links: running.map(|other| (other, link(other).observe(true, self))).collect(),
         }
-    }
-
-    /// Returns the fsync latency from which a disk is slow. Stores that report no latency are no
-    /// basis for a comparison.
-    pub(crate) fn slow_latency(&self) -> Duration {
-        self.slow_latency_among(self.serving_stores())
-    }
-
-    /// Returns the latency from which the disk of store `id` is slow.
-    pub(crate) fn slow_latency_of(&self, id: StoreId) -> Duration {
-        self.slow_latency_among(self.comparable_stores(id).into_iter())
-    }
-
-    /// Returns whether a store limits its writers because its disk has much less throughput than
-    /// the others. Such a disk may still have fast fsyncs.
-    ///
-    /// The store's own verdict is binding, because it would give away any leader that it received.
-    /// However, a store knows only its peers, of which half may be slow although most stores are not.
-    pub(crate) fn has_low_throughput(&self, report: &HealthReport) -> bool {
-        if report.is_throughput_low {
-            return true;
-        }
-        let Some(own) = report.disk_speed.filter(|_| report.is_saturated) else { return false };
-
-        // A store without recent flushes reports no speed, so an idle store is no yardstick.
-        let stores = self.serving_stores();
-        let speeds: Vec<u64> = stores.filter_map(|id| self.report(id)?.disk_speed).collect();
-        let faster = speeds.iter().filter(|&&speed| own < speed / u64::from(SLOW_FACTOR)).count();
-        2 * faster > speeds.len()
-    }
-
-    /// Returns the stores of which a majority must be well before store `id` is evicted.
-    pub(crate) fn yardsticks(&self, id: StoreId) -> Vec<StoreId> {
-        let is_busy = self.report(id).is_some_and(|it| has_backlog(it) && !it.is_disk_hung());
-        if is_busy { self.comparable_stores(id) } else { self.serving_stores().collect() }
-    }
-
-    /// Returns the serving stores that are a fair comparison for store `id`. A loaded store is not
-    /// compared with nearly idle ones, which would slow down under its load too.
-    fn comparable_stores(&self, id: StoreId) -> Vec<StoreId> {
-        let load = |id| {
-            let stats = self.store(id).and_then(|known| known.stats.as_ref());
-            stats.map_or(0.0, |it| it.bytes_written as f64 / it.interval.as_secs_f64().max(1.0))
-        };
-        let own = load(id);
-        let is_comparable = |other: &StoreId| {
-            own < LOADED_BYTES_MIN || load(*other) * f64::from(SLOW_FACTOR) >= own
-        };
-        self.serving_stores().filter(is_comparable).collect()
-    }
-
-    fn slow_latency_among(&self, stores: impl Iterator<Item = StoreId>) -> Duration {
-        if mutant!("busy_store_is_evicted") {
-            return SLOW_FSYNC;
-        }
-
-        let latencies = stores.filter_map(|id| Some(self.report(id)?.disk_latency));
-        let mut latencies: Vec<Duration> = latencies.filter(|latency| !latency.is_zero()).collect();
-        latencies.sort_unstable();
-
-        // Of two stores, the faster one counts as the median.
-        let middle = if latencies.len() == 2 { 0 } else { latencies.len() / 2 };
-        let median = latencies.get(middle).unwrap_or(&Duration::MAX);
-        median.saturating_mul(SLOW_FACTOR).max(SLOW_FSYNC)
     }
 
     /// Returns whether the store's last heartbeat shows it much farther from its peers than the
@@ -273,19 +198,18 @@ impl<'a> Health<'a> {
     /// Returns whether the store has a lasting fault that delays the regions that it leads.
     pub(crate) fn is_sick(&self, id: StoreId) -> bool {
         let Some(KnownStore { symptoms, .. }) = self.store(id) else { return false };
-        symptoms.disk.is_lasting
+        self.report(id).is_some_and(|report| report.is_disk_slow)
+            || symptoms.hung_disk.is_lasting
             || symptoms.backlog.is_lasting
             || symptoms.scheduler_link.is_lasting
             || self.is_most_other_stores(self.broken_links(id).count())
     }
 
-    /// Returns whether the store's last heartbeat is clearly free of such faults. Its disk must be
-    /// twice as fast as a slow one, so that a latency near the threshold does not cause flapping.
-    pub(crate) fn is_well(&self, id: StoreId, slow_latency: Duration) -> bool {
+    /// Returns whether the store's last heartbeat is free of such faults.
+    pub(crate) fn is_well(&self, id: StoreId) -> bool {
         let Some((known, report)) = self.store(id).zip(self.report(id)) else { return false };
-        report.disk_latency < slow_latency / 2
+        !report.is_disk_slow
             && !report.is_disk_hung()
-            && !self.has_low_throughput(report)
             && !has_backlog(report)
             && !report.is_forwarded
             && !self.is_most_other_stores(known.symptoms.store_links.len())
@@ -335,12 +259,12 @@ impl<'a> Health<'a> {
         let report = self.report(id);
         let fsync_age = report.map_or(Duration::ZERO, |report| report.fsync_age);
         let is_hung = fsync_age >= self.config.sick_store_time
-            || (symptoms.disk.is_lasting && report.is_some_and(HealthReport::is_disk_hung));
+            || (symptoms.hung_disk.is_lasting && report.is_some_and(HealthReport::is_disk_hung));
         let is_distant = symptoms.distance.is_lasting && !symptoms.network.is_lasting;
 
         match fault {
             Fault::DiskHung => is_hung,
-            Fault::DiskSlow => symptoms.disk.is_lasting && !is_hung,
+            Fault::DiskSlow => report.is_some_and(|report| report.is_disk_slow) && !is_hung,
             Fault::DiskFull => self.is_full(id),
             Fault::LowSpace => self.is_short_of_space(id),
             Fault::Backlogged => symptoms.backlog.is_lasting,

@@ -49,9 +49,7 @@ impl Health<'_> {
             };
 
             // A disk that is also slow relative to the others has a fault instead.
-            let latency = stats.health.disk_latency;
-            let is_ordinary = stats.health.is_saturated || latency < self.slow_latency_of(id);
-            if latency >= HARMFUL_FSYNC && is_ordinary && !self.has_low_throughput(&stats.health) {
+            if stats.health.disk_latency >= HARMFUL_FSYNC && !stats.health.is_disk_slow {
                 found.push(Problem::new(ProblemKind::SlowDisk));
             }
             problems.extend(found.into_iter().map(|problem| (Some(id), problem)));

@@ -106,6 +106,16 @@ impl RaftHandle {
         self.0.avoid_leaders(avoids);
     }
 
+    /// Sets whether a slow store keeps its leaders.
+    pub fn set_eviction_off(&self, is_off: bool) {
+        self.0.set_eviction_off(is_off);
+    }
+
+    /// Reports the fsync latency, which the store compares with that of the other replicas.
+    pub fn set_fsync_latency(&self, latency: Duration) {
+        self.0.set_fsync_latency(latency);
+    }
+
     /// Tells the other stores whether this store serves light clients beside heavy ones.
     pub fn announce_light_clients(&self, has_any: bool) {
         self.0.announce_light_clients(has_any);

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use raftstore::store::WriteLimits;
 use types::marks::mutant;
 
 use super::{COST_BYTES, Kind, Lane, State, Work};
@@ -58,8 +59,8 @@ pub struct Load {
     pub disk_depth: Option<u64>,
     /// The bytes that the disk writes without delaying other I/O, if the Raft log's writes are large.
     pub burst_bytes: Option<u64>,
-    /// The bytes per second at which the engines of all replicas can follow the store's writes.
-    pub write_limit: Option<u64>,
+    /// The rates at which the engines of the replicas can follow the store's writes.
+    pub write_limits: WriteLimits,
 }
 
 impl Load {
@@ -153,7 +154,7 @@ impl Window {
     /// not, because its cost is not known yet.
     pub(super) fn has_reserve(&self) -> bool {
         match self.lane {
-            Lane::Write => self.in_flight() < 2 * self.size + INITIAL,
+            Lane::Write | Lane::Follower => self.in_flight() < 2 * self.size + INITIAL,
             Lane::Disk => self.in_flight() < 2 * self.size,
             Lane::Read | Lane::LongRead => false,
         }

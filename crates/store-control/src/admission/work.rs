@@ -54,11 +54,20 @@ pub enum Lane {
     LongRead,
     /// The disk, for short reads that have missed the caches. A grant lasts until the read ends.
     Disk,
+    /// The write limit of the slowest follower. Only the writes that reach that follower wait here,
+    /// before they enter [`Lane::Write`]. The driver releases a grant at once.
+    Follower,
 }
 
 impl Lane {
     /// All lanes, in the order of their discriminants.
-    pub const ALL: [Lane; 4] = [Lane::Write, Lane::Read, Lane::LongRead, Lane::Disk];
+    pub const ALL: [Lane; 5] =
+        [Lane::Write, Lane::Read, Lane::LongRead, Lane::Disk, Lane::Follower];
+
+    /// Returns whether the lane is for writes.
+    pub fn is_write(self) -> bool {
+        matches!(self, Lane::Write | Lane::Follower)
+    }
 }
 
 /// What a request does for its client.
@@ -310,7 +319,7 @@ impl Work {
     /// Returns the cheapest rejection that the caller accepts.
     pub(super) fn rejection(&self, lane: Lane) -> Rejection {
         // Clients ignore the error field of some raw reads, and would return no data instead.
-        let can_fail = self.kind == Kind::New && (lane == Lane::Write || self.is_transactional());
+        let can_fail = self.kind == Kind::New && (lane.is_write() || self.is_transactional());
         match self.caller {
             Caller::FailFast if can_fail => Rejection::Fail,
             Caller::Tikv if can_fail && mutant!("admission_fails_patient_callers") => {

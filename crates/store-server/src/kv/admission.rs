@@ -6,7 +6,7 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -14,6 +14,7 @@ use std::{
 
 use engine::Pacer;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
+use raftstore::{PeerView, shell::Views};
 use rpc::{admission::memory_quota::Connection, monitoring::metrics};
 use runtime::{Clock, wait::Wait};
 use storage::{Error, Storage};
@@ -25,7 +26,7 @@ use store_control::{
 };
 use tokio::sync::{Notify, oneshot};
 use types::{
-    PeerId,
+    PeerId, RegionId,
     health::{Problem, ProblemKind},
     sync::{Mutex, MutexGuard},
 };
@@ -56,6 +57,8 @@ struct Shared {
     activated: Notify,
     /// Whether the controller gets ticks. Otherwise short reads need not take its lock.
     is_ticking: AtomicBool,
+    /// The regions of the store, once it has opened.
+    views: OnceLock<Arc<Views>>,
     activity: Activity,
 }
 
@@ -85,6 +88,7 @@ impl Admission {
             state: Mutex::new(state),
             activated: Notify::new(),
             is_ticking: false.into(),
+            views: OnceLock::new(),
             activity: Activity::default(),
         }))
     }
@@ -139,13 +143,31 @@ impl Admission {
 
     /// Waits until a write may start.
     pub(crate) async fn admit_write(&self, work: &Work) -> Result<Ticket, Error> {
-        if let Some(ticket) = self.try_admit(&mut self.0.state.lock(), Lane::Write, work) {
+        if self.is_paced(work) {
+            drop(self.admit(Lane::Follower, work).await?);
+        }
+        self.admit(Lane::Write, work).await
+    }
+
+    /// Returns whether the write reaches the follower that has a queue of its own.
+    fn is_paced(&self, work: &Work) -> bool {
+        if !self.is_active() {
+            return false;
+        }
+        let Some(store) = self.0.state.lock().controller.paced_store() else { return false };
+        let has_replica = |view: &PeerView| view.region.peer_on(store).is_some();
+        let views = self.0.views.get();
+        views.and_then(|views| views.inspect(RegionId(work.region), has_replica)) == Some(true)
+    }
+
+    async fn admit(&self, lane: Lane, work: &Work) -> Result<Ticket, Error> {
+        if let Some(ticket) = self.try_admit(&mut self.0.state.lock(), lane, work) {
             return Ok(ticket);
         }
 
         // If the request has been cancelled, the failed send drops its ticket.
         let (sender, receiver) = oneshot::channel();
-        self.submit(Lane::Write, *work, Box::new(|ticket| drop(sender.send(ticket))));
+        self.submit(lane, *work, Box::new(|ticket| drop(sender.send(ticket))));
         Ok(Wait::Admission.on(receiver).await.unwrap_or(Err(Rejection::BackOff))?)
     }
 
@@ -203,6 +225,7 @@ impl Admission {
 
     /// Ticks the controller while it is active. Never returns.
     pub(crate) async fn keep_ticking(&self, storage: &Storage, pacer: Option<&Pacer>) {
+        self.0.views.get_or_init(|| Arc::clone(storage.raft().views()));
         loop {
             self.0.activated.notified().await;
             self.0.is_ticking.store(true, Ordering::Relaxed);
@@ -349,7 +372,7 @@ impl LoadMeter {
             busy_percent: storage.raft().busy_percent() + self.apply_percent,
             fsync: self.fsync,
             has_light_clients: health.others_have_light_clients,
-            write_limit: health.write_limit,
+            write_limits: health.write_limits,
             ..Load::default()
         }
     }
@@ -358,6 +381,7 @@ impl LoadMeter {
 impl Collector for Admission {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let Statistics { window, waiting, .. } = self.statistics(Lane::Write);
+        let waiting = waiting + self.statistics(Lane::Follower).waiting;
         let help = "Writes that wait for admission";
         metrics::gauge(&mut encoder, "tinykv_admission_waiting", help, None, waiting as f64)?;
         let help = "Small writes that may be in flight at once";

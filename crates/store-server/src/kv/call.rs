@@ -262,7 +262,7 @@ impl KvService {
             admission.check_wait(call.lane, work)?;
         }
         match call.lane {
-            Lane::Write => admission.admit_write(work).await.map(Some),
+            Lane::Write | Lane::Follower => admission.admit_write(work).await.map(Some),
             Lane::Read | Lane::LongRead | Lane::Disk => Ok(None),
         }
     }

@@ -105,7 +105,7 @@ impl Profile {
         let Call { work, lane, method, .. } = call;
         let weight = u64::from(sample.weight);
         let load = |count| match lane {
-            Lane::Write => Load { writes: count, ..Load::default() },
+            Lane::Write | Lane::Follower => Load { writes: count, ..Load::default() },
             Lane::Read | Lane::LongRead | Lane::Disk => Load { reads: count, ..Load::default() },
         };
 

@@ -273,9 +273,9 @@ fn reporting(
             let raft = raft.clone();
             Box::new(move || raft.report_all())
         },
-        set_evicted: {
+        set_eviction: {
             let health = context.health.clone();
-            Box::new(move |is_evicted| health.set_evicted(is_evicted))
+            Box::new(move |eviction| health.set_eviction(eviction))
         },
         on_step: {
             let operators = operators.clone();

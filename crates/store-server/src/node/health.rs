@@ -28,7 +28,7 @@ use store_control::{HealthMonitor, Sample};
 use transport::{Counter, Counters};
 use types::{
     HealthReport, Histogram,
-    health::{Problem, ProblemKind},
+    health::{Eviction, Problem, ProblemKind},
     sync::Mutex,
 };
 
@@ -110,8 +110,8 @@ impl Health {
         self.monitor.lock().on_store_opened(storage.raft().health());
     }
 
-    pub(super) fn set_evicted(&self, is_evicted: bool) {
-        self.monitor.lock().set_evicted(is_evicted);
+    pub(super) fn set_eviction(&self, eviction: Eviction) {
+        self.monitor.lock().set_eviction(eviction);
     }
 }
 
@@ -152,6 +152,8 @@ impl HealthWatcher {
         let mut fsyncs = Histogram::default();
         let mut read_bytes = 0;
         let mut was_busy = false;
+        let mut was_eviction_off = false;
+        let mut latency = Duration::ZERO;
         let mut problems = self.health.report().problems;
 
         loop {
@@ -179,6 +181,16 @@ impl HealthWatcher {
             let report = self.health.report();
             self.storage.set_fsync_latency(report.disk_latency);
             log.record_overload(now, &report);
+
+            // An idle store's Raft thread need not wake up for a value that it knows.
+            let is_eviction_off = self.health.monitor.lock().is_eviction_off();
+            if std::mem::replace(&mut was_eviction_off, is_eviction_off) != is_eviction_off {
+                self.storage.raft().set_eviction_off(is_eviction_off);
+            }
+            if std::mem::replace(&mut latency, report.disk_latency) != report.disk_latency {
+                self.storage.raft().set_fsync_latency(report.disk_latency);
+            }
+
             if changes.is_empty() && report.problems == problems {
                 continue;
             }

@@ -312,6 +312,9 @@ fn encode_engine(
     let help =
         "Bytes per second that compactions can follow for good, or 0 before the first large one";
     gauge(e, "tinykv_engine_write_capacity", help, None, rate.capacity.unwrap_or(0) as f64)?;
+    let help = "Bytes that flushes and compactions process per second of their running time, or 0 \
+                without a recent flush";
+    gauge(e, "tinykv_engine_disk_speed", help, None, rate.disk_speed.unwrap_or(0) as f64)?;
     let help = "Bytes per second that compactions, GC and followers let the store write, or 0 without \
                 a limit";
     let limit = rate.limit.into_iter().chain(leader_limit).min();

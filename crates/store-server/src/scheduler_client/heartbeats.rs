@@ -30,7 +30,8 @@ use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet, time::Instant};
 use tonic::codegen::BoxStream;
 use types::{
-    Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX, sync::Mutex,
+    Code, RegionId, Seen, StoreId, TimeStamp, health::Eviction, limits::REGION_REPORTS_WAITING_MAX,
+    sync::Mutex,
 };
 
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
@@ -65,7 +66,7 @@ pub(crate) struct Reporting {
     /// Requests a new report from every region that this store leads. Must not block.
     pub(crate) resend: Box<dyn Fn() + Send + Sync>,
     /// Receives whether the scheduler keeps leaders off this store. Must not block.
-    pub(crate) set_evicted: Box<dyn Fn(bool) + Send + Sync>,
+    pub(crate) set_eviction: Box<dyn Fn(Eviction) + Send + Sync>,
     /// Handles an operator step. Must not block. The callback may drop a step, because the
     /// scheduler resends unfinished steps.
     pub(crate) on_step: Box<dyn Fn(DispatchedStep) + Send + Sync>,
@@ -373,7 +374,7 @@ impl Reporter {
             };
 
             match reported {
-                Ok(is_evicted) => (self.reporting.set_evicted)(is_evicted),
+                Ok(eviction) => (self.reporting.set_eviction)(eviction),
                 Err(error) if error.code == Code::StoreRemoved => return error,
                 Err(error) => {
                     tracing::warn!(%error, code = %error.code, "store heartbeat failed");

@@ -154,7 +154,7 @@ impl Reporter {
             resolved_ts: Box::new(|| TimeStamp(7)),
             resolve_interval: Duration::from_millis(20),
             resend: Box::new(move || on_resend.send(()).unwrap()),
-            set_evicted: Box::new(drop),
+            set_eviction: Box::new(drop),
             on_step: Box::new(move |step| drop(on_step.send(step))),
         };
 

@@ -291,7 +291,7 @@ impl StoreProcess {
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
-                self.admission.tick(self.store.write_limit(), context.rng);
+                self.admission.tick(self.store.write_limits(), context.rng);
                 self.retire_old_keys(context);
                 self.check_health(context)?;
                 self.tick(context)?;
@@ -345,9 +345,9 @@ impl StoreProcess {
                 fatal(context, "store stays registered", &error.to_string());
                 Ok(())
             }
-            Event::HeartbeatResponse { is_evicted } => {
+            Event::HeartbeatResponse { eviction } => {
                 self.health.monitor.on_scheduler_response(self.clock.monotonic());
-                self.health.monitor.set_evicted(is_evicted);
+                self.health.monitor.set_eviction(eviction);
                 Ok(())
             }
             Event::Pace => {

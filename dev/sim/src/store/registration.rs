@@ -237,13 +237,13 @@ impl StoreProcess {
                 renewal = joined.map(|Response { after, .. }| Response { value: (), after });
             }
             let _ = core.store_heartbeat(now, stats);
-            let is_evicted = core.is_evicted(store_id);
+            let eviction = core.eviction(store_id);
 
             let after = renewal.as_ref().map_or(core.position(), |response| response.after);
             let respond = move |context: &mut ProcessContext<'_>| {
                 if !context.network.is_blocked(context.machine(), machine) {
                     let delay = 1 + 2 * context.network.lag(context.machine(), machine);
-                    context.notify(delay, pid, Event::HeartbeatResponse { is_evicted }.into());
+                    context.notify(delay, pid, Event::HeartbeatResponse { eviction }.into());
                 }
                 if reports_seen {
                     let scheduler = context.machine();

@@ -1,4 +1,5 @@
-//! Moves leaders from an impaired store or replica to a better one, without the scheduler.
+//! Moves leaders from an impaired store or replica to a better one. No other component moves a leader
+//! for sickness. The scheduler only asks an evicted store to do so, and sends it no leaders.
 //!
 //! A leader moves only to a replica that is strictly less impaired. Leaders therefore do not move
 //! back and forth, and nothing moves if all stores have the same problem. After a recovery, the
@@ -32,6 +33,8 @@ struct Impairment {
 pub(crate) struct LeaderShedding {
     /// The last value of [`Input::AvoidLeaders`](crate::store::Input::AvoidLeaders).
     pub(crate) is_requested: bool,
+    /// The last value of [`Input::EvictionOff`](crate::store::Input::EvictionOff).
+    pub(crate) is_eviction_off: bool,
     /// The number of consecutive ticks for which the store has announced that it avoids leaders.
     avoiding_ticks: u64,
 }

@@ -90,6 +90,15 @@ impl Links {
         other_stores(peer, config.store_id).all(|store| self.is_reachable(config, now, store))
     }
 
+    /// Returns the stores that have sent a message within the store timeout.
+    pub(crate) fn reachable_stores(
+        &self,
+        config: &StoreConfig,
+        now: u64,
+    ) -> impl Iterator<Item = StoreId> {
+        self.links.keys().copied().filter(move |store| self.is_reachable(config, now, *store))
+    }
+
     /// Returns the stores that have sent a message within [`FORGET_TICKS`].
     pub(super) fn recent_contacts(&self, now: u64) -> Vec<StoreId> {
         let recent =

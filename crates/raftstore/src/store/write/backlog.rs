@@ -6,19 +6,17 @@
 
 use raft::{Entry, MessageBody};
 use raft_log::Ticket;
-use types::marks::mutant;
+use types::{health::HUNG_WRITE, marks::mutant};
 
 use crate::{
     command::Payload,
+    config::whole_ticks,
     store::{Context, DiskSpace, Output, log::gc},
 };
 
 /// The number of consecutive ticks with too many unsynced entries that make a backlog. A burst of
 /// large writes on a healthy disk is shorter.
 const UNSYNCED_TICKS_MAX: u64 = 5;
-
-/// The number of ticks without a completed fsync after which the log counts as hung.
-const HUNG_TICKS: u64 = (types::health::HUNG_WRITE.as_millis() / crate::TICK.as_millis()) as u64;
 
 /// A store without space still accepts writes of this fraction (1/n) of a log segment. A region
 /// that needs this store for a quorum can then commit the writes that were in flight.
@@ -46,7 +44,7 @@ impl Backlog {
     /// Returns whether an fsync has been pending for a long time. The peers that wait for it then
     /// get no messages or ticks, because their responses would pile up in memory.
     pub(crate) fn is_log_hung(&self) -> bool {
-        self.waited_ticks > HUNG_TICKS
+        self.waited_ticks > whole_ticks(HUNG_WRITE)
     }
 
     /// Samples the log. `awaits_fsync` tells whether any peer has an unpersisted Ready.

@@ -5,13 +5,14 @@
 //! store's limit times the fraction of the writes that come from the heaviest sender. Heavy senders
 //! thus get equal shares, and together use what the light ones leave.
 //!
-//! Leaders do not wait for a store whose disk is several times slower than the others. That store
-//! sheds its leaders, falls behind, and is then suspended (`full_followers.rs`).
+//! A store also announces a *floor*, which is the share that the slowest acceptable disk would get.
+//! Leaders do not go below the floor unless their quorum needs that follower. A slower follower
+//! keeps the excess in its log, and is suspended once that is full (`full_followers.rs`).
 
 use std::collections::BTreeMap;
 
 use engine::WriteRate;
-use types::StoreId;
+use types::{RegionId, StoreId, marks::mutant};
 
 use crate::{
     message::StoreStatus,
@@ -19,14 +20,33 @@ use crate::{
     store::{Context, DiskSpace},
 };
 
-/// A disk is slow if the median disk is this many times as fast. Saturation alone costs about half.
-const SLOW_FACTOR: u64 = 5;
-
 /// The counts of written bytes lose this fraction (1/n) per tick.
 const DECAY_DIVISOR: u64 = 16;
 
 /// A store announces a new rate once it has changed by this fraction (1/n).
 const CHANGE_DIVISOR: u64 = 16;
+
+/// The bytes per second at which a store should admit writes, so that their replicas keep up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteLimits {
+    /// The limit for all writes together.
+    pub all: Option<u64>,
+    /// A tighter limit, for only the regions that have a replica on this other store.
+    pub follower: Option<(StoreId, u64)>,
+}
+
+/// The recently appended bytes that concern one other store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Counts {
+    /// The bytes of the regions that have a replica on that store.
+    shared: u64,
+    /// The part of `shared` that the other store has led.
+    received: u64,
+    /// The part of `shared` that this store has led.
+    sent: u64,
+    /// The part of `sent` for which no better follower completes a quorum.
+    needed: u64,
+}
 
 /// The write rates of a store. All rates are in bytes per second.
 #[derive(Debug, Default)]
@@ -35,107 +55,157 @@ pub(crate) struct WriteRates {
     pub(crate) engine: WriteRate,
     /// The last value of [`Input::GcDebt`](crate::store::Input::GcDebt).
     pub(crate) gc_debt_percent: u64,
-    /// The recently committed bytes, by the store of their leader.
-    received: BTreeMap<StoreId, u64>,
-    /// The recently committed bytes of this store's leaders, by each store that has a replica.
-    sent: BTreeMap<StoreId, u64>,
-    /// Whether any store is limited. The bytes are only counted then.
+    /// The counts of each store, including this one.
+    counts: BTreeMap<StoreId, Counts>,
+    /// Whether any store is limited or slow. The bytes are only counted then.
     is_counting: bool,
     share: Option<u64>,
-    limit: Option<u64>,
-    is_slow: bool,
+    floor: Option<u64>,
+    limits: WriteLimits,
+    /// The rate that `limits` allow in total, at the recent mix of regions.
+    total_limit: Option<u64>,
 }
 
 impl WriteRates {
-    /// Counts the entries that `peer` hands to the applier.
+    /// Counts the entries that a peer has appended to its log.
     #[inline]
-    pub(crate) fn count(&mut self, peer: &Peer, bytes: usize) {
-        if !self.is_counting {
+    pub(crate) fn count<A>(&mut self, cx: &Context<A>, region_id: RegionId, bytes: u64) {
+        if !self.is_counting || bytes == 0 {
             return;
         }
-        if let Some(leader) = peer.find(peer.node.role().leader) {
-            *self.received.entry(leader.store_id).or_default() += bytes as u64;
-        }
-        if peer.is_leader() {
-            for member in &peer.region.peers {
-                *self.sent.entry(member.store_id).or_default() += bytes as u64;
+        let Some(peer) = cx.peers.get(&region_id) else { return };
+
+        let leader = peer.node.role().leader;
+        for member in &peer.region.peers {
+            let counts = self.counts.entry(member.store_id).or_default();
+            counts.shared += bytes;
+            if member.id.0 == leader {
+                counts.received += bytes;
+            }
+            if peer.is_leader() {
+                counts.sent += bytes;
+                if is_needed_below_floor(cx, peer, member.store_id) {
+                    counts.needed += bytes;
+                }
             }
         }
     }
 
+    /// Returns the bytes that this store and `store` have both appended recently.
+    pub(crate) fn shared_bytes(&self, store: StoreId) -> u64 {
+        self.counts.get(&store).map_or(0, |counts| counts.shared)
+    }
+
+    pub(crate) fn limits(&self) -> WriteLimits {
+        self.limits
+    }
+
     /// Returns the rate at which this store's leaders may accept writes, if anything limits it.
     pub(crate) fn limit(&self) -> Option<u64> {
-        // Only a leader runs GC, so the other stores need not slow down for its backlog.
-        let is_gc_behind = self.gc_debt_percent > 100 && self.engine.is_busy;
-        let capacity = self.engine.capacity.filter(|_| is_gc_behind);
-        let for_gc = capacity.map(|capacity| scale(capacity, 100, self.gc_debt_percent));
-        self.limit.into_iter().chain(for_gc).min()
+        self.total_limit
     }
 
-    /// Returns whether this store limits its writers although its disk is much slower than others.
-    pub(crate) fn is_slow(&self) -> bool {
-        self.is_slow
-    }
-
-    /// Returns whether this store limits its writers, with a disk that is as fast as the others.
-    pub(crate) fn is_saturated(&self) -> bool {
-        self.engine.limit.is_some() && self.engine.disk_speed.is_some() && !self.is_slow
-    }
-
-    /// Returns the share and the disk speed for the next status. They keep their values in `old`
-    /// through small changes, because each change is sent to all stores.
-    pub(crate) fn announcement(&self, old: &StoreStatus) -> (Option<u64>, Option<u64>) {
+    /// Fills in the rates of the next status. They keep their values in `old` through small changes,
+    /// because each change is sent to all stores.
+    pub(crate) fn announce(&self, old: &StoreStatus, new: &mut StoreStatus) {
         let settle = |old: Option<u64>, new: Option<u64>| match old.zip(new) {
             Some((old, new)) if old.abs_diff(new) <= old / CHANGE_DIVISOR => Some(old),
             _ => new,
         };
-        (settle(old.write_share, self.share), settle(old.disk_speed, self.engine.disk_speed))
+        new.write_share = settle(old.write_share, self.share);
+        new.write_floor = settle(old.write_floor, self.floor);
+        new.disk_speed = settle(old.disk_speed, self.engine.disk_speed);
     }
 
-    pub(crate) fn tick<A>(&mut self, cx: &Context<A>) {
-        let others = || cx.links.reachable_statuses(&cx.config, cx.ticks);
-        self.is_counting =
-            self.engine.limit.is_some() || others().any(|(_, status)| status.write_share.is_some());
-        if !self.is_counting {
-            let WriteRates { engine, gc_debt_percent, .. } = *self;
-            *self = WriteRates { engine, gc_debt_percent, ..WriteRates::default() };
-            return;
-        }
-
-        // A store without recent flushes reports no speed, so an idle store is no yardstick.
-        let speeds = others().filter_map(|(_, status)| status.disk_speed);
-        let median = median(speeds.chain(self.engine.disk_speed).collect());
-        let is_slow = |speed: Option<u64>| speed.is_some_and(|speed| speed < median / SLOW_FACTOR);
-        self.is_slow = self.engine.limit.is_some() && is_slow(self.engine.disk_speed);
-
-        let heaviest = self.received.values().copied().max().unwrap_or(1);
-        let total = self.received.values().sum();
+    /// Updates the rates. `floor` is the lowest limit that this store may ask of all its leaders
+    /// together. `is_compared` says whether the verdict on its disk needs the counts.
+    pub(crate) fn tick<A>(&mut self, cx: &Context<A>, floor: Option<u64>, is_compared: bool) {
+        let received = self.counts.values().map(|counts| counts.received);
+        let heaviest = received.clone().max().unwrap_or(0).max(1);
+        let total = received.sum();
         self.share = self.engine.limit.map(|limit| scale(limit, heaviest, total));
+        self.floor = self.share.and(floor).map(|floor| scale(floor, heaviest, total));
+        self.update_limits(cx);
 
-        // A follower's share limits only the part of the writes that reaches this follower.
-        let all_sent = self.sent.get(&cx.config.store_id).copied().unwrap_or(0);
-        let followers = others().filter_map(|(store, status)| {
-            let keeps_up =
-                status.capacity() == DiskSpace::Sufficient && !is_slow(status.disk_speed);
-            let share = status.write_share.filter(|_| keeps_up)?;
-            Some(scale(share, all_sent, *self.sent.get(&store)?))
-        });
-        self.limit = followers.chain(self.share).min();
-
-        for counts in [&mut self.received, &mut self.sent] {
-            counts.retain(|_, bytes| {
+        let mut others = cx.links.reachable_statuses(&cx.config, cx.ticks);
+        self.is_counting =
+            is_compared || self.share.is_some() || others.any(|(_, it)| it.write_share.is_some());
+        self.counts.retain(|_, counts| {
+            let Counts { shared, received, sent, needed } = counts;
+            for bytes in [shared, received, sent, needed] {
                 *bytes -= bytes.div_ceil(DECAY_DIVISOR);
-                *bytes > 0
-            });
+            }
+            *counts != Counts::default()
+        });
+    }
+
+    fn update_limits<A>(&mut self, cx: &Context<A>) {
+        // Only a leader runs GC, so the other stores need not slow down for its backlog.
+        let is_gc_behind = self.gc_debt_percent > 100 && self.engine.is_busy;
+        let capacity = self.engine.capacity.filter(|_| is_gc_behind);
+        let for_gc = capacity.map(|capacity| scale(capacity, 100, self.gc_debt_percent));
+        let own = self.share.into_iter().chain(for_gc).min();
+
+        // A follower limits only the part of the writes that reaches it.
+        let all_sent = self.counts.get(&cx.config.store_id).map_or(0, |counts| counts.sent);
+        let mut followers = Vec::new();
+        for (store, status) in cx.links.reachable_statuses(&cx.config, cx.ticks) {
+            if let Some(counts) = self.counts.get(&store)
+                && let Some(limit) = follower_limit(status, counts)
+            {
+                followers.push((scale(limit, all_sent, counts.sent), store, limit));
+            }
         }
+        followers.sort_unstable();
+        let mut totals = followers.iter().map(|(total, ..)| *total);
+        self.total_limit = totals.next().into_iter().chain(own).min();
+
+        // The tightest follower gets a queue of its own, unless every write would wait in it.
+        let tightest = followers.first().filter(|(total, store, _)| {
+            self.total_limit == Some(*total)
+                && self.counts[store].sent < all_sent
+                && !mutant!("slow_follower_delays_all_regions")
+        });
+        self.limits = match tightest {
+            Some(&(_, store, limit)) => {
+                WriteLimits { all: totals.chain(own).min(), follower: Some((store, limit)) }
+            }
+            None => WriteLimits { all: self.total_limit, follower: None },
+        };
     }
 }
 
-/// Returns the median, or 0 for no values. Of two middle values, it returns the lower one, so that
-/// a majority is never ignored.
-fn median(mut values: Vec<u64>) -> u64 {
-    values.sort_unstable();
-    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+/// Returns the rate at which this store's leaders may write to a follower's store.
+fn follower_limit(status: &StoreStatus, counts: &Counts) -> Option<u64> {
+    let is_receiving = status.capacity() == DiskSpace::Sufficient && counts.sent > 0;
+    let share = status.write_share.filter(|_| is_receiving)?;
+    if mutant!("follower_is_not_paced") {
+        return None;
+    }
+
+    let floor = status.write_floor.filter(|_| !mutant!("pacing_has_no_floor")).unwrap_or(0);
+    let for_quorum = (counts.needed > 0).then(|| scale(share, counts.sent, counts.needed));
+    Some(share.max(floor.min(for_quorum.unwrap_or(u64::MAX))))
+}
+
+/// Returns whether `store` asks for less than its floor, and the quorum of `leader` needs it or a
+/// follower that asks for even less. Such a follower must keep up, or its full log would stop the
+/// region.
+fn is_needed_below_floor<A>(cx: &Context<A>, leader: &Peer, store: StoreId) -> bool {
+    let Some(status) = cx.links.status(store) else { return false };
+    let Some(share) = status.write_share.filter(|&share| Some(share) < status.write_floor) else {
+        return false;
+    };
+
+    let is_better = |id| {
+        let Some(member) = leader.find(id) else { return false };
+        let other = member.store_id;
+        let other_share = cx.links.status(other).and_then(|status| status.write_share);
+        leader.is_responsive(&cx.config, id)
+            && cx.links.capacity(other) == DiskSpace::Sufficient
+            && (other_share.unwrap_or(u64::MAX), other) > (share, store)
+    };
+    !leader.node.is_quorum(is_better) && !mutant!("quorum_member_falls_behind")
 }
 
 /// Returns `rate * numerator / denominator`, and at least 1.

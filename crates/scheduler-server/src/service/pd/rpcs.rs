@@ -244,18 +244,19 @@ impl Pd for PdService {
             let result = scheduler.store_heartbeat(now, stats)?;
             let known = scheduler.get_store(id)?;
             Ok(scheduler::Response {
-                value: (Some(known.value), scheduler.is_evicted(id)),
+                value: (Some(known.value), scheduler.eviction(id)),
                 after: result.after.max(known.after),
             })
         });
-        let (header, (known, is_evicted)) = self.split_result(result.await)?;
+        let (header, (known, eviction)) = self.split_result(result.await)?;
 
         let state = known.map(|known| node_state(known.store.state)).unwrap_or_default();
         Ok(Response::new(pdpb::StoreHeartbeatResponse {
             header,
             cluster_version: TIKV_VERSION.to_owned(),
             state: state.into(),
-            is_evicted,
+            is_evicted: eviction.is_evicted,
+            is_eviction_off: eviction.is_off,
             ..pdpb::StoreHeartbeatResponse::default()
         }))
     }

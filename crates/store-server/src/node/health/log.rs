@@ -59,9 +59,10 @@ impl HealthLog {
         match condition {
             // The space check logs these conditions together with the free space.
             Condition::DiskLow | Condition::DiskFull => {}
-            Condition::DiskSlow => {
-                warn!(store, latency = ?report.disk_latency, remedy = CHECK_DISK, "disk is slow");
-            }
+            Condition::DiskSlow => warn!(
+                store, latency = ?report.disk_latency, speed_percent = report.disk_speed_percent,
+                remedy = CHECK_DISK, "disk is slow"
+            ),
             Condition::DiskHung => {
                 warn!(store, age = ?report.fsync_age, remedy = CHECK_DISK, "disk fsync is stalled");
             }

@@ -84,7 +84,7 @@ pub(in crate::store) enum Event {
     Pace,
     /// The response to a store heartbeat.
     HeartbeatResponse {
-        is_evicted: bool,
+        eviction: types::health::Eviction,
     },
     /// The scheduler has accepted the store's newest incarnation, or has rejected the store.
     RegistrationResult(Result<Option<Incarnation>, scheduler::Error>),
@@ -139,7 +139,7 @@ impl Traced for Event {
             Event::Store(_) => (15, 0),
             Event::RegistrationResult(_) => (16, 0),
             Event::EngineStep => (17, 0),
-            Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
+            Event::HeartbeatResponse { eviction } => (18, u64::from(eviction.is_evicted)),
             Event::RangeJob => (19, 0),
             Event::Pace => (21, 0),
             Event::Prefetch(_) => (22, 0),

@@ -58,6 +58,8 @@ impl StoreProcess {
                     _ => {}
                 }
             }
+            self.input(Input::FsyncLatency(self.health.monitor.report().disk_latency), context)?;
+            self.input(Input::EvictionOff(self.health.monitor.is_eviction_off()), context)?;
         }
 
         let avoids_leaders = self.health.monitor.avoids_leaders();

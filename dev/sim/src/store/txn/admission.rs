@@ -13,6 +13,7 @@ use std::{
 };
 
 use client::txn::{Command, TxnResponse, command::Reply};
+use raftstore::store::WriteLimits;
 use runtime::{
     Rng,
     wait::{self, Wait},
@@ -70,14 +71,14 @@ impl Admission {
         Rc::new(Admission { controller, neighbour: RefCell::default(), options, port })
     }
 
-    pub(in crate::store) fn tick(self: &Rc<Self>, write_limit: Option<u64>, rng: &mut Rng) {
+    pub(in crate::store) fn tick(self: &Rc<Self>, write_limits: WriteLimits, rng: &mut Rng) {
         let now = self.port.monotonic();
         let mut controller = self.controller.borrow_mut();
-        if write_limit.is_some() {
+        if write_limits != WriteLimits::default() {
             controller.activate(now);
         }
         if controller.is_active() {
-            controller.tick(now, Load { busy_percent: 100, write_limit, ..Load::default() });
+            controller.tick(now, Load { busy_percent: 100, write_limits, ..Load::default() });
         }
 
         if let Some(options) = self.options {
