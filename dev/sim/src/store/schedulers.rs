@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use scheduler::{DispatchedStep, Scheduler};
+use scheduler::{ClockSource, DispatchedStep, Scheduler};
 use types::Region;
 
 use super::{
@@ -182,6 +182,25 @@ impl World {
                         && !context.network.is_blocked(from, to)
                     {
                         scheduler.member.report_round_trip(now, id, round_trip, latency);
+                    }
+                });
+            }
+        }
+    }
+
+    /// Tells each member the wall clocks of the others, which the server sends with their messages.
+    pub(super) fn report_member_clocks(&mut self) {
+        for from in self.harness.schedulers() {
+            let Some(Process::Scheduler(other)) = self.process(from) else { continue };
+            let source = ClockSource::Member(other.id);
+            let clock_ms = self.scheduler_time(from).wall_ms;
+            for to in self.harness.schedulers().filter(|&to| to != from) {
+                let now = self.scheduler_time(to);
+                self.with(to, |process, context| {
+                    if let Process::Scheduler(scheduler) = process
+                        && !context.network.is_blocked(from, to)
+                    {
+                        scheduler.member.report_clock(now, source, clock_ms);
                     }
                 });
             }

@@ -108,7 +108,7 @@ impl WrongClocks {
             self.jump(world);
         }
 
-        report_member_clocks(world);
+        world.report_member_clocks();
         for machine in 0..world.harness.stores.len() {
             let Some(clock) = self.clock_of(world, machine) else { continue };
             poll(world, machine, &clock);
@@ -209,21 +209,6 @@ async fn read_from_the_future(client: Client, keys: Vec<Bytes>) {
 
         count("future_reads");
         client.read_replica(&key, TimeStamp::compose(now.physical_ms() + ahead_ms, 0), false).await;
-    }
-}
-
-fn report_member_clocks(world: &mut World) {
-    for machine in world.harness.schedulers() {
-        if let Some(member) = world.harness.members.member_on(machine)
-            && world.process(machine).is_some()
-            && world.reaches_scheduler(machine)
-        {
-            let clock_ms = world.scheduler_time(machine).wall_ms;
-            world.call_scheduler(Box::new(move |core, now| {
-                core.report_clock(now, ClockSource::Member(member.id), clock_ms);
-                None
-            }));
-        }
     }
 }
 
