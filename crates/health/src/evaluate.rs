@@ -14,6 +14,7 @@ use types::{Peer, PeerRole, StoreId, barrier::BarrierName};
 
 use crate::{
     ClusterSnapshot, Finding, RegionSummary, ReportedProblem,
+    disks::LimitingDisk,
     faults::ADD_SPACE,
     format::{self, count},
     placement::UNMET,
@@ -58,7 +59,7 @@ pub enum StoreCondition {
     Busy,
     /// An fsync on the store does not return.
     Hung,
-    /// The store's disk is much slower than those of other stores.
+    /// The store's disk or network is much slower than those of other stores.
     Slow,
     /// The store accepts no new data.
     Full,
@@ -167,13 +168,17 @@ impl Health {
         let mut notes = Vec::new();
         // An unavailable store already has a problem, and its last report is outdated.
         let available = snapshot.available_stores();
+        let limiting_disk = LimitingDisk::find(&snapshot.faults, &available);
         for problem in &snapshot.faults.problems {
             let is_explained =
                 !lost.is_empty() && regions.unavailable > 0 && problem.follows_quorum_loss();
             if !is_explained && problem.store.is_none_or(|id| available.contains(&StoreId(id))) {
                 let findings = if problem.kind().is_note() { &mut notes } else { &mut problems };
-                findings.push(problem.finding());
+                findings.push(problem.finding(limiting_disk));
             }
+        }
+        if !snapshot.faults.problems.iter().any(ReportedProblem::is_limited_by_disk_writes) {
+            notes.extend(limiting_disk.and_then(|disk| disk.note()));
         }
 
         let placement = &snapshot.faults.placement;

@@ -10,10 +10,13 @@ use std::{
 
 use client::MemberInfo;
 use serde::{Deserialize, Serialize};
-use types::{StoreId, health::SLOW_FSYNC};
+use types::{
+    StoreId,
+    health::{SLOW_FSYNC, SLOW_THROUGHPUT_PERCENT},
+};
 
 use crate::{
-    Encryption, Finding, Placement, ReportedProblem, StoreCondition,
+    DiskSpeed, Encryption, Finding, Placement, ReportedProblem, StoreCondition, disks,
     format::{self, count},
     snapshot::describe_member,
     zones::LostZones,
@@ -43,6 +46,9 @@ pub(crate) const RESTORE_FILES: &str = "keep the node running; its log names the
 pub struct Faults {
     /// The stores that have a fault, by ID.
     pub stores: BTreeMap<u64, StoreFaults>,
+    /// The speed of each store's disk, if the store and its peers have recently measured theirs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub disks: BTreeMap<u64, DiskSpeed>,
     /// How long a disk write takes on each scheduler member whose disk is slow or hung.
     pub scheduler_disk_delay_ms: BTreeMap<u64, u64>,
     /// The round-trip time of each scheduler member whose network has become slow.
@@ -112,7 +118,7 @@ impl Faults {
     }
 
     pub(crate) fn has(&self, store: StoreId, fault: &str) -> bool {
-        self.of(store).iter().any(|name| name == fault)
+        self.stores.get(&store.0).is_some_and(|store| store.has(fault))
     }
 
     /// Returns the condition that a store's most severe fault puts it in.
@@ -136,7 +142,7 @@ impl Faults {
             && store.unreachable_stores.iter().all(|id| lost.contains(StoreId(*id)));
         let faults =
             store.faults.iter().filter(|fault| *fault != "store_link" || !misses_only_lost);
-        faults.filter_map(|fault| store.problem(id, fault)).collect()
+        faults.filter_map(|fault| store.problem(id, fault, self.disks.get(&id.0))).collect()
     }
 
     /// Returns a note for each eviction. The fault that caused an eviction is a separate problem.
@@ -216,9 +222,12 @@ impl Faults {
 }
 
 impl StoreFaults {
-    fn problem(&self, id: StoreId, fault: &str) -> Option<Finding> {
+    fn has(&self, fault: &str) -> bool {
+        self.faults.iter().any(|name| name == fault)
+    }
+
+    fn problem(&self, id: StoreId, fault: &str, disk: Option<&DiskSpeed>) -> Option<Finding> {
         let latency = format::duration(Duration::from_millis(self.disk_latency_ms));
-        let has_fast_fsyncs = Duration::from_millis(self.disk_latency_ms) < SLOW_FSYNC;
         let retire = format!(
             "to retire the disk, run `tinykv stores remove {id}` and keep the store running until \
              it is a tombstone"
@@ -230,18 +239,29 @@ impl StoreFaults {
                 format!("hung disk: an fsync has not returned for {latency}"),
                 format!("check the disk and the kernel log; {retire}"),
             ),
-            "disk_slow" if has_fast_fsyncs => (
-                "slow disk: recent writes were much slower than on the other stores".to_owned(),
-                format!("check the disk's throughput and what else uses it; {retire}"),
-            ),
-            "disk_slow" => (
-                format!("slow disk: an fsync takes {latency}"),
-                format!("check the disk and what else uses it; {retire}"),
-            ),
+            "disk_slow" => {
+                // The scheduler evicts no store if that is turned off, or if too few are well.
+                let outlook = if self.has("evicted") {
+                    "until then, its replicas may fall behind, and they will move to other stores \
+                     that have room"
+                } else {
+                    &retire
+                };
+                (
+                    format!("slow disk: {}", self.slow_disk_evidence(disk)),
+                    format!(
+                        "repair the disk, or check its limits and what else uses it; {outlook}"
+                    ),
+                )
+            }
             "backlogged" => (
                 "backlogged: writes arrive faster than the store applies them".to_owned(),
-                "check the disk's throughput and free space, reduce the write load or add a store"
-                    .to_owned(),
+                if self.has("disk_slow") {
+                    disks::repair(id)
+                } else {
+                    "check the disk's throughput and free space, reduce the write load or add a store"
+                        .to_owned()
+                },
             ),
             "corrupt" => (
                 format!(
@@ -268,6 +288,24 @@ impl StoreFaults {
             _ => (format!("has the fault {fault}"), "check the store's log".to_owned()),
         };
         Some(Finding::new(format!("store {id}: {problem}"), remedy))
+    }
+
+    /// Returns the measurements that show a disk as slow.
+    fn slow_disk_evidence(&self, disk: Option<&DiskSpeed>) -> String {
+        let percent = disk.map(|disk| disk.disk_speed_percent);
+        let latency = Duration::from_millis(self.disk_latency_ms);
+
+        let mut evidence = Vec::new();
+        evidence.extend(percent.filter(|&it| it < SLOW_THROUGHPUT_PERCENT).map(disks::throughput));
+        if latency >= SLOW_FSYNC {
+            evidence.push(format!("an fsync takes {}", format::duration(latency)));
+        }
+
+        // The verdict outlasts its cause by a few seconds.
+        if evidence.is_empty() {
+            return "recent writes were much slower than on the other stores".to_owned();
+        }
+        evidence.join("; ")
     }
 }
 

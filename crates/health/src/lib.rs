@@ -16,6 +16,7 @@ pub mod api;
 mod backups;
 pub mod certificates;
 mod clocks;
+mod disks;
 mod encryption;
 mod evaluate;
 mod faults;
@@ -36,6 +37,7 @@ mod zones;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
 pub use clocks::Clocks;
+pub use disks::DiskSpeed;
 pub use encryption::{Encryption, KeyUsage, NodeKeys};
 pub use evaluate::{
     Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, is_settling,

@@ -8,6 +8,7 @@ use types::{
 
 use crate::{
     Finding,
+    disks::LimitingDisk,
     faults::{CLOSE_CONNECTIONS, MISSING_FILES, RESTORE_FILES, list},
     format::count,
 };
@@ -67,7 +68,12 @@ impl ReportedProblem {
             .contains(&self.kind())
     }
 
-    pub(crate) fn finding(&self) -> Finding {
+    /// Returns true if the problem is an overload that a disk of any store may cause.
+    pub(crate) fn is_limited_by_disk_writes(&self) -> bool {
+        self.bottleneck.as_deref() == Some("disk_writes")
+    }
+
+    pub(crate) fn finding(&self, limiting_disk: Option<LimitingDisk>) -> Finding {
         let (text, remedy) = match self.kind() {
             ProblemKind::Starting => ("still catching up after its start", WAIT),
             ProblemKind::Leaderless => ("no leader", CHECK_REPLICAS),
@@ -82,7 +88,8 @@ impl ReportedProblem {
             ProblemKind::TimestampProbe => ("cannot get a timestamp", CHECK_SCHEDULER),
             ProblemKind::SlowDisk => (
                 "slow disk: an fsync takes 500 ms or more",
-                "check the storage that the stores share, and its IOPS and throughput limits",
+                "check the disk's IOPS and throughput limits; if several stores report this, check \
+                 the storage that they share",
             ),
             ProblemKind::MissingFiles => (MISSING_FILES, RESTORE_FILES),
             ProblemKind::ResetReplicas => (
@@ -117,6 +124,10 @@ impl ReportedProblem {
             message +=
                 &format!("; limited by {}", bottleneck.replace('_', " ").replace("cpu", "CPU"));
         }
+        let limiting_disk = limiting_disk.filter(|_| self.is_limited_by_disk_writes());
+        if let Some(disk) = limiting_disk {
+            message += &format!("; {}", disk.describe());
+        }
         if !self.clients.is_empty() {
             message += &format!("; heaviest clients: {}", self.clients.join(", "));
         }
@@ -125,7 +136,8 @@ impl ReportedProblem {
         if self.kind() == ProblemKind::OldLocks {
             return Finding::joined(&message, "; ", remedy);
         }
-        Finding::new(message, remedy)
+        let disk_remedy = limiting_disk.and_then(|disk| disk.remedy());
+        Finding::new(message, disk_remedy.as_deref().unwrap_or(remedy))
     }
 }
 
@@ -142,7 +154,7 @@ mod tests {
 
         assert!(!reported.kind().is_note());
         assert_eq!(
-            reported.finding().message,
+            reported.finding(None).message,
             "store 2: overloaded, so requests wait or are rejected; limited by disk writes; \
              heaviest clients: 10.0.0.7:4000 (90%), 10.0.0.8:4000 (10%)"
         );

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Extension, Json, extract::State};
 use config::KeyWatch;
 use futures_util::future::join_all;
-use health::{Encryption, Faults, NodeKeys, Placement, ReportedProblem, StoreFaults};
+use health::{DiskSpeed, Encryption, Faults, NodeKeys, Placement, ReportedProblem, StoreFaults};
 use rpc::net::connections::CONNECTIONS;
 use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
 
@@ -46,6 +46,8 @@ pub(super) async fn list(
     let faults = call_core(&pd, |scheduler, now| {
         let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
         let encryption = encryption(&stores, &disks);
+        let speeds = stores.iter().filter_map(|info| Some((info.store.id.0, disk_speed(info)?)));
+        let speeds = speeds.collect();
         let mut faulty = BTreeMap::new();
         for info in stores.into_iter().filter(|info| !info.faults.is_empty()) {
             faulty.insert(info.store.id.0, store_faults(scheduler, info));
@@ -54,6 +56,7 @@ pub(super) async fn list(
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
             stores: faulty,
+            disks: speeds,
             problems: scheduler.problems(now).into_iter().map(ReportedProblem::new).collect(),
             stalled_regions: scheduler.stalled_regions(now).iter().map(|id| id.0).collect(),
             clocks: crate::monitoring::clocks::report(scheduler, now),
@@ -84,6 +87,12 @@ fn store_faults(scheduler: &Scheduler, info: StoreInfo) -> StoreFaults {
         corrupt_regions: report.corrupt_regions.iter().map(|id| id.0).collect(),
         unreachable_stores: scheduler.broken_links(info.store.id).iter().map(|id| id.0).collect(),
     }
+}
+
+fn disk_speed(info: &StoreInfo) -> Option<DiskSpeed> {
+    let report = &info.stats.as_ref()?.health;
+    let limits_writes = report.limits_writes;
+    Some(DiskSpeed { disk_speed_percent: report.disk_speed_percent?, limits_writes })
 }
 
 /// Returns the state of encryption at rest, or `None` if no node is encrypted. A node that has not

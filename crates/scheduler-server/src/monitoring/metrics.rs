@@ -231,6 +231,23 @@ impl ClusterMetrics {
             faults,
         )?;
 
+        let reports = stores.iter().filter_map(|info| Some((info, &info.stats.as_ref()?.health)));
+        let speeds = reports.clone().filter_map(|(info, report)| {
+            Some((store_labels(info), report.disk_speed_percent? as f64))
+        });
+        gauges(
+            encoder,
+            "tinykv_scheduler_store_disk_speed_percent",
+            "Disk throughput of each store, as a percentage of the other replicas' throughput",
+            speeds,
+        )?;
+        gauges(
+            encoder,
+            "tinykv_scheduler_store_limits_writes",
+            "1 if the store asked its writers to slow down at its last heartbeat, else 0",
+            reports.map(|(info, report)| (store_labels(info), f64::from(report.limits_writes))),
+        )?;
+
         let heartbeat_ages = stores.iter().map(|info| {
             let received =
                 info.last_heartbeat.map_or(self.started_at, |received| received.monotonic);

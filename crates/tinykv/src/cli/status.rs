@@ -511,6 +511,53 @@ mod tests {
         }
     }
 
+    /// Returns the status of an overloaded store 1, while stores 2 and 3 limit their writers.
+    fn overloaded_status(speed_percent: u64, faults: &[&str]) -> Status {
+        Status::new(&snapshot_with_faults(serde_json::json!({
+            "stores": { "3": { "faults": faults } },
+            "disks": {
+                "1": { "disk_speed_percent": 10 },
+                "2": { "disk_speed_percent": 100, "limits_writes": true },
+                "3": { "disk_speed_percent": speed_percent, "limits_writes": true },
+            },
+            "problems": [{ "kind": "overloaded", "store": 1, "bottleneck": "disk_writes" }],
+        })))
+    }
+
+    #[test]
+    fn every_effect_of_a_slow_disk_points_to_that_disk() {
+        let status = overloaded_status(29, &["disk_slow", "backlogged", "evicted"]);
+        assert_eq!(status.problems[0], "store 3: slow disk: 29% of the other replicas' throughput");
+        assert!(status.problems[2].contains("store 3 limits writes, with 29%"));
+
+        let text = status.to_text(Style::Plain);
+        assert_eq!(text.matches("try  repair the").count(), 3, "{text}");
+        assert!(text.contains("will move") && !text.contains("reduce"), "{text}");
+
+        let text = overloaded_status(29, &["disk_slow"]).to_text(Style::Plain);
+        assert!(!text.contains("will move"), "{text}");
+    }
+
+    #[test]
+    fn overload_names_the_limiting_disk_and_blames_it_only_if_it_is_slower() {
+        for (percent, remedy) in [(77, "check the disk of store 3"), (96, "add stores")] {
+            let text = overloaded_status(percent, &[]).to_text(Style::Plain);
+            assert_eq!(text.matches(&format!("store 3 limits writes, with {percent}%")).count(), 1);
+            assert!(text.contains(remedy), "{text}");
+        }
+    }
+
+    #[test]
+    fn slower_disk_that_limits_writes_without_an_overload_is_a_note() {
+        for (percent, notes) in [(77, 1), (96, 0)] {
+            let status = Status::new(&snapshot_with_faults(serde_json::json!({
+                "disks": { "3": { "disk_speed_percent": percent, "limits_writes": true } },
+            })));
+            assert!(status.healthy);
+            assert_eq!(status.notes.join("\n").matches("store 3 limits writes").count(), notes);
+        }
+    }
+
     #[test]
     fn hung_disks_and_corrupt_regions_are_named() {
         let mut snapshot = snapshot_with_faults(serde_json::json!({
