@@ -61,7 +61,7 @@ pub use disk::{Error, KEY_BYTES_MAX, Kind, Poison, Result, data_dir, is_disk_ful
 pub use load::Pairs;
 #[cfg(fuzzing)]
 pub use lsm::fuzz_sst;
-pub use lsm::offline;
+pub use lsm::{offline, rate};
 pub use manual::{ManualEngine, Work};
 pub use memory::MemoryEngine;
 pub use metered::Meter;

@@ -22,7 +22,7 @@ mod merge;
 mod metadata;
 pub mod offline;
 mod planner;
-mod rate;
+pub mod rate;
 mod run;
 mod runs;
 mod scrub;

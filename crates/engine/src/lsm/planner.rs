@@ -60,8 +60,10 @@ const ALL_RUNS: RangeInclusive<u64> = BOTTOM..=u64::MAX;
 
 /// Whether the engine has recently flushed a full write buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Load {
+pub enum Load {
+    /// It has, or it is still in debt.
     Busy,
+    /// It has not.
     Quiet,
 }
 
@@ -493,7 +495,7 @@ fn slack(load: Load, options: &Options) -> u64 {
 }
 
 /// Returns the size of the upper runs above which they are swept into a bottom run of `bottom_bytes`.
-pub(super) fn sweep_threshold(bottom_bytes: u64, load: Load, options: &Options) -> u64 {
+pub fn sweep_threshold(bottom_bytes: u64, load: Load, options: &Options) -> u64 {
     (bottom_bytes / SWEEP_RATIO).max(slack(load, options))
 }
 

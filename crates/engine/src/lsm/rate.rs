@@ -6,13 +6,16 @@
 //! limit therefore hold the debt near 1, and an error in the capacity only shifts that level.
 //!
 //! The engine delays no write for this limit. The store applies it before Raft.
+//!
+//! The module is public for the simulator, which runs the meter on a model of the LSM tree.
 
 use std::time::Duration;
 
 use types::{KeyRange, health::DISK_WINDOW};
 
+pub use super::planner::{Load, sweep_threshold};
 use super::{
-    planner::{Load, TIER_RUNS_MIN, sweep_threshold},
+    planner::TIER_RUNS_MIN,
     runs::{self, Runs},
 };
 use crate::{ColumnFamily, Options, PerCf, Result, WriteRate};
@@ -49,7 +52,7 @@ const MOVING_PERCENT: u64 = 160;
 
 /// The work that the compactions of one column family owe.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Debt {
+pub struct Debt {
     /// The larger of the debts in space and in runs.
     level: f64,
     /// The bytes that compactions read per flushed byte, at a debt of 1.
@@ -64,6 +67,11 @@ impl Debt {
         let all = KeyRange::all();
         let lower = runs.bottom().size(&all)?.bytes;
         let upper = runs::size(runs.upper(), &all)?.bytes;
+        Ok(Debt::new(lower, upper, runs.upper().len(), runs_max, options))
+    }
+
+    /// Returns the debt of `upper` bytes in `runs` runs, above a bottom run of `lower` bytes.
+    pub fn new(lower: u64, upper: u64, runs: usize, runs_max: usize, options: &Options) -> Debt {
         let threshold = sweep_threshold(lower, Load::Busy, options);
         let target =
             (lower / SPACE_TARGET_DIVISOR).max(SPACE_TARGET_BUFFERS * options.memtable_bytes);
@@ -72,7 +80,7 @@ impl Debt {
         let in_space = in_space.min((1.0 + in_space) / 2.0);
 
         let ordinary = ordinary_runs(runs_max);
-        let in_runs = 2.0 * runs.upper().len().saturating_sub(ordinary) as f64 / ordinary as f64;
+        let in_runs = 2.0 * runs.saturating_sub(ordinary) as f64 / ordinary as f64;
 
         // A sweep reaches each partition when it has twice the average share of the upper data.
         let per_cycle = 2.0 * (threshold + target) as f64;
@@ -83,16 +91,12 @@ impl Debt {
         let flushes = per_cycle / options.memtable_bytes as f64;
         let tier_cost = (2.0 * (flushes / runs_max).log(runs_max)).max(0.0);
 
-        Ok(Debt {
-            level: in_space.max(in_runs),
-            cost: sweep_cost + tier_cost,
-            bytes: lower + upper,
-        })
+        Debt { level: in_space.max(in_runs), cost: sweep_cost + tier_cost, bytes: lower + upper }
     }
 }
 
 /// Returns the number of upper runs that are no debt. Some arrive during each tier compaction.
-fn ordinary_runs(runs_max: usize) -> usize {
+pub fn ordinary_runs(runs_max: usize) -> usize {
     runs_max + TIER_RUNS_MIN
 }
 
@@ -110,10 +114,11 @@ pub(crate) fn credited_bytes(bytes: u64, is_moving: bool) -> u64 {
 
 /// Adds up the progress of a job until it fills a chunk.
 #[derive(Debug, Default)]
-pub(super) struct Chunk(u64);
+pub struct Chunk(u64);
 
 impl Chunk {
-    pub(super) fn add(&mut self, bytes: u64) -> Option<u64> {
+    /// Adds progress, and returns the chunk once it is full.
+    pub fn add(&mut self, bytes: u64) -> Option<u64> {
         self.0 += bytes;
         (self.0 >= CHUNK_BYTES).then(|| std::mem::take(&mut self.0))
     }
@@ -158,7 +163,7 @@ struct Flush {
 
 /// The measurements of one engine. The caller supplies the time.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub struct Meter {
     debts: PerCf<Debt>,
     average_debt: f64,
     smoothing_bytes: u64,
@@ -179,7 +184,8 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn new(options: &Options) -> Meter {
+    /// Creates the meter of a quiet engine.
+    pub fn new(options: &Options) -> Meter {
         Meter {
             debts: PerCf::default(),
             average_debt: 0.0,
@@ -196,7 +202,7 @@ impl Meter {
     }
 
     /// Returns the current debt of the column family that owes most.
-    pub(super) fn debt(&self) -> f64 {
+    pub fn debt(&self) -> f64 {
         self.debts.iter().map(|debt| debt.level).fold(0.0, f64::max)
     }
 
@@ -204,7 +210,8 @@ impl Meter {
         self.flush.is_some() || self.debt() > 0.0
     }
 
-    pub(super) fn set_debt(&mut self, now: Duration, cf: ColumnFamily, debt: Debt) {
+    /// Records the debt of a column family after a flush or a compaction.
+    pub fn set_debt(&mut self, now: Duration, cf: ColumnFamily, debt: Debt) {
         if self.debt() == 0.0 {
             self.in_debt_since = now;
         }
@@ -218,7 +225,7 @@ impl Meter {
     }
 
     /// Records that a compaction, which started at `started_at`, has read another chunk.
-    pub(super) fn on_compacted(
+    pub fn on_compacted(
         &mut self,
         now: Duration,
         started_at: Duration,
@@ -235,13 +242,7 @@ impl Meter {
 
     /// Records the start of a flush of `bytes` bytes, which took `buffered_bytes` of the write buffer.
     /// `load` is the load before that flush.
-    pub(super) fn start_flush(
-        &mut self,
-        now: Duration,
-        bytes: u64,
-        buffered_bytes: u64,
-        load: Load,
-    ) {
+    pub fn start_flush(&mut self, now: Duration, bytes: u64, buffered_bytes: u64, load: Load) {
         if load == Load::Quiet && self.debt() == 0.0 {
             self.flushed_bytes = 0;
             self.average_debt = 0.0;
@@ -250,7 +251,8 @@ impl Meter {
         self.flush = Some(Flush { started_at: now, bytes, written: 0 });
     }
 
-    pub(super) fn on_flushed(&mut self, now: Duration, bytes: u64) {
+    /// Records that the flush has written another chunk.
+    pub fn on_flushed(&mut self, now: Duration, bytes: u64) {
         let Some(flush) = &mut self.flush else { return };
         flush.written += bytes;
         if flush.bytes >= self.large_flush_bytes {
@@ -258,7 +260,8 @@ impl Meter {
         }
     }
 
-    pub(super) fn finish_flush(&mut self, now: Duration) {
+    /// Records the end of the flush.
+    pub fn finish_flush(&mut self, now: Duration) {
         let Some(Flush { started_at, written, .. }) = self.flush.take() else { return };
         if written >= self.large_flush_bytes.max(1) {
             // The last fsync is part of the flush.
@@ -267,7 +270,8 @@ impl Meter {
         }
     }
 
-    pub(super) fn rate(&self, now: Duration, load: Load) -> WriteRate {
+    /// Returns the current rates.
+    pub fn rate(&self, now: Duration, load: Load) -> WriteRate {
         let in_debt_since = (self.debt() > 0.0).then_some(self.in_debt_since);
         let compaction_speed = self.compactions.get(now, in_debt_since);
         let largest = self.debts.iter().max_by_key(|debt| debt.bytes).expect("an engine has CFs");
@@ -301,6 +305,17 @@ impl Meter {
             is_busy: load == Load::Busy && self.large_flush_at.is_some_and(is_recent),
             flush_time_left,
             is_moving: false,
+        }
+    }
+}
+
+impl WriteRate {
+    /// Lowers the limit during a slow flush, so that the `remaining` bytes of the write buffer last
+    /// until that flush ends. Half of them are a margin for late writers.
+    pub fn limit_to_buffer(&mut self, remaining: impl FnOnce() -> usize) {
+        if let Some(time_left) = self.flush_time_left {
+            let limit = (remaining() as f64 / 2.0 / time_left.as_secs_f64()) as u64;
+            self.limit = Some(self.limit.unwrap_or(u64::MAX).min(limit).max(1));
         }
     }
 }

@@ -28,15 +28,10 @@ impl Core {
         remaining <= bytes.min(self.limit / 2) || self.is_oversized(bytes)
     }
 
-    /// Implements [`Engine::write_rate`](crate::Engine::write_rate). During a slow flush, the rest of
-    /// the buffer must last until that flush ends. Half of it is a margin for late writers.
+    /// Implements [`Engine::write_rate`](crate::Engine::write_rate).
     pub(super) fn write_rate(&self) -> WriteRate {
         let mut rate = self.engine.write_rate();
-        if let Some(time_left) = rate.flush_time_left {
-            let remaining = self.inspect(|writer| self.remaining_bytes(writer));
-            let limit = (remaining as f64 / 2.0 / time_left.as_secs_f64()) as u64;
-            rate.limit = Some(rate.limit.unwrap_or(u64::MAX).min(limit).max(1));
-        }
+        rate.limit_to_buffer(|| self.inspect(|writer| self.remaining_bytes(writer)));
         rate
     }
 
