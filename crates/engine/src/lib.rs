@@ -572,7 +572,9 @@ pub struct WriteRate {
     /// The bytes that flushes and compactions have recently processed per second of their running
     /// time. It does not depend on the amount of data, so stores can compare it.
     pub disk_speed: Option<u64>,
-    /// The bytes that they must process for good per 100 written bytes.
+    /// Whether snapshots have recently shared the disk, so that `disk_speed` is too low.
+    pub is_moving: bool,
+    /// The bytes that flushes and compactions must process for good per 100 written bytes.
     pub work_percent: u64,
     /// The work that compactions owe. Writers at the limit hold it near 100.
     pub debt_percent: u64,
@@ -580,19 +582,12 @@ pub struct WriteRate {
     pub is_busy: bool,
     /// The estimated time until a slow flush ends.
     flush_time_left: Option<Duration>,
-    /// Whether snapshots are using the disk.
-    is_moving: bool,
 }
 
 impl WriteRate {
     /// Returns the rate that the engine could follow for good at another `disk_speed`.
     pub fn capacity_at(&self, disk_speed: u64) -> u64 {
         disk_speed.saturating_mul(100) / self.work_percent.max(100)
-    }
-
-    /// Returns the disk speed, plus an allowance for the snapshots that share the disk.
-    pub fn speed_without_moves(&self) -> Option<u64> {
-        self.disk_speed.map(|speed| lsm::credited_bytes(speed, self.is_moving))
     }
 }
 

@@ -52,7 +52,6 @@ use lsm_tree::ValueType;
 use runtime::fs::FileLock;
 use types::{Bytes, KeyRange};
 
-pub(crate) use self::rate::credited_bytes;
 pub(crate) use self::sst::Miss;
 #[cfg(fuzzing)]
 pub use self::sst::fuzz::fuzz_sst;

@@ -134,6 +134,8 @@ pub struct StoreStatus {
     pub write_share: Option<u64>,
     /// The share that a leader may use if `write_share` is lower, unless its quorum needs this store.
     pub write_floor: Option<u64>,
+    /// The bytes that the store has recently appended to its log, while any store is limited.
+    pub write_load: Option<u64>,
     /// See [`engine::WriteRate::disk_speed`].
     pub disk_speed: Option<u64>,
     /// The median fsync latency, or zero if it is short.

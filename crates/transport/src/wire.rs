@@ -288,6 +288,7 @@ fn status_to_wire(status: &StoreStatus) -> wire::PingStatus {
         is_applier_behind: status.is_applier_behind,
         write_share: status.write_share,
         write_floor: status.write_floor,
+        write_load: status.write_load,
         disk_speed: status.disk_speed,
         fsync_latency_us: u64::try_from(status.fsync_latency.as_micros()).unwrap_or(u64::MAX),
         corrupt_region_ids: status.corrupt_regions.iter().map(|id| id.0).collect(),
@@ -307,6 +308,7 @@ fn status_from_wire(sent: wire::PingStatus) -> StoreStatus {
     status.is_applier_behind = sent.is_applier_behind;
     status.write_share = sent.write_share;
     status.write_floor = sent.write_floor;
+    status.write_load = sent.write_load;
     status.disk_speed = sent.disk_speed;
     status.fsync_latency = std::time::Duration::from_micros(sent.fsync_latency_us);
     status.corrupt_regions = sent.corrupt_region_ids.into_iter().map(RegionId).collect();

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use crate::{RegionId, StoreId};
 
-/// A saturated disk is slow below this percentage of its peers' throughput. Leaders pace their writes
-/// to a follower down to the same percentage, so only a slow disk falls behind.
-pub const SLOW_THROUGHPUT_PERCENT: u64 = 70;
+/// A saturated disk is slow if it flushes and compacts below this percentage of its peers' speed.
+/// The Raft log takes a fixed part of each disk, so such a disk sustains about 70% of their write
+/// rate. Leaders pace their writes to a follower down to that rate, so only a slow disk falls behind.
+pub const SLOW_THROUGHPUT_PERCENT: u64 = 60;
 
 /// Any other disk is slow from this median fsync latency, if that is also [`SLOW_FSYNC_FACTOR`] times
 /// its peers' latency. A loaded hard disk takes about 30 ms.

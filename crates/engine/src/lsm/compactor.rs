@@ -184,10 +184,9 @@ impl Compactor {
     }
 
     pub(super) fn write_rate(&self) -> WriteRate {
-        let is_moving = self.pacer.is_moving();
         let state = self.state();
         let now = self.now();
-        WriteRate { is_moving, ..state.meter.rate(now, state.load(now)) }
+        state.meter.rate(now, state.load(now))
     }
 
     /// Passes an event to the meter, along with the current time and load.

@@ -48,7 +48,7 @@ const SMOOTHING_LAG_MAX: f64 = 0.4;
 
 /// While snapshots share the disk, the progress of compactions counts as this percentage. A long move
 /// raises the debt by the same factor, which must stay below the debt at which flushes wait.
-const MOVING_PERCENT: u64 = 160;
+const MOVING_PERCENT: u64 = 190;
 
 /// The work that the compactions of one column family owe.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,12 +104,6 @@ pub fn ordinary_runs(runs_max: usize) -> usize {
 /// of a read if writers ignore the limit.
 pub(super) fn excess_runs(runs: &Runs, runs_max: usize) -> usize {
     runs.upper().len().saturating_sub(2 * ordinary_runs(runs_max))
-}
-
-/// Returns the progress that a compaction reports for `bytes`. A move borrows from compactions
-/// instead of slowing the writers, because the debt of a region leaves with it.
-pub(crate) fn credited_bytes(bytes: u64, is_moving: bool) -> u64 {
-    if is_moving { bytes * MOVING_PERCENT / 100 } else { bytes }
 }
 
 /// Adds up the progress of a job until it fills a chunk.
@@ -173,6 +167,8 @@ pub struct Meter {
     compactions: Speed,
     /// The speed of flushes and compactions together.
     disk: Speed,
+    /// The last time at which a compaction shared the disk with snapshots.
+    moved_at: Option<Duration>,
     flush: Option<Flush>,
     /// The time at which the last large flush ended.
     large_flush_at: Option<Duration>,
@@ -193,6 +189,7 @@ impl Meter {
             in_debt_since: Duration::ZERO,
             compactions: Speed::default(),
             disk: Speed::default(),
+            moved_at: None,
             flush: None,
             large_flush_at: None,
             large_flush_bytes: options.memtable_bytes / 4,
@@ -233,7 +230,11 @@ impl Meter {
         is_moving: bool,
     ) {
         self.disk.add(now, started_at, bytes);
-        let bytes = credited_bytes(bytes, is_moving);
+
+        // A move borrows from compactions instead of slowing the writers, because the debt of a
+        // region leaves with it.
+        let bytes = if is_moving { bytes * MOVING_PERCENT / 100 } else { bytes };
+        self.moved_at = is_moving.then_some(now).or(self.moved_at);
         self.compactions.add(now, started_at, bytes);
 
         let weight = (bytes as f64 / self.smoothing_bytes as f64).min(1.0);
@@ -304,7 +305,7 @@ impl Meter {
             debt_percent: (100.0 * debt) as u64,
             is_busy: load == Load::Busy && self.large_flush_at.is_some_and(is_recent),
             flush_time_left,
-            is_moving: false,
+            is_moving: self.moved_at.is_some_and(|at| now < at + DISK_WINDOW),
         }
     }
 }

@@ -132,12 +132,13 @@ impl<A> Store<A> {
             let status = links.status(store);
             PeerDisk {
                 shared_bytes: self.rates.shared_bytes(store),
+                load: status.and_then(|status| status.write_load),
                 speed: status.and_then(|status| status.disk_speed),
                 fsync_latency: status.map(|status| status.fsync_latency).unwrap_or_default(),
             }
         };
         let mut peers: Vec<_> = links.reachable_stores(config, *ticks).map(describe).collect();
-        self.slow_disk.tick(&self.rates.engine, &mut peers);
+        self.slow_disk.tick(&self.rates.engine, self.rates.load(), &mut peers);
 
         // A store that must keep its leaders cannot afford to fall behind.
         let floor = self.slow_disk.floor(&self.rates.engine);

@@ -15,8 +15,12 @@ const BUSY: Load = Load {
     has_light_clients: false,
     disk_depth: None,
     burst_bytes: None,
-    write_limit: None,
+    write_limits: WriteLimits { all: None, follower: None },
 };
+
+fn limited(limit: u64, load: Load) -> Load {
+    Load { write_limits: WriteLimits { all: Some(limit), follower: None }, ..load }
+}
 
 fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -156,7 +160,7 @@ fn run_limited(writers: &[(Kind, u64)]) -> Vec<(u64, u64)> {
     let mut arrivals = vec![None; writers.len()];
 
     for now in (50..=20_000).step_by(50) {
-        controller.tick(ms(now), Load { write_limit: Some(1_000_000), ..Load::default() });
+        controller.tick(ms(now), limited(1_000_000, Load::default()));
         let mut admitted = Vec::new();
         for (id, &(kind, bytes)) in writers.iter().enumerate() {
             if arrivals[id].is_some() {
@@ -194,6 +198,32 @@ fn heavy_writers_share_the_write_limit_and_others_do_not_wait_for_them() {
 }
 
 #[test]
+fn writes_that_wait_for_a_follower_hold_up_no_others() {
+    let mut controller = Controller::<usize>::new(LIMITS);
+    let write_limits = WriteLimits { all: Some(1_000_000), follower: Some((StoreId(7), 100_000)) };
+    let write = Work { bytes: 10_000, ..work(Kind::Patient, 50) };
+    controller.tick(ms(50), Load { write_limits, ..Load::default() });
+    assert_eq!(controller.paced_store(), Some(StoreId(7)));
+
+    for id in 0..30 {
+        assert!(controller.try_admit(Lane::Follower, &write).is_none());
+        controller.enqueue(at(50), Lane::Follower, write, id).unwrap();
+    }
+    assert!(controller.try_admit(Lane::Write, &write).is_some());
+
+    let mut admitted = 0;
+    for now in (100..=1000).step_by(50) {
+        controller.tick(ms(now), Load { write_limits, ..Load::default() });
+        admitted += std::iter::from_fn(|| controller.next(at(now), Lane::Follower)).count();
+    }
+    assert_eq!(admitted, 10);
+
+    controller.tick(ms(1050), Load::default());
+    assert_eq!(controller.paced_store(), None);
+    assert_eq!(std::iter::from_fn(|| controller.next(at(1050), Lane::Follower)).count(), 20);
+}
+
+#[test]
 fn shedding_ends_once_the_write_limit_serves_all_clients_in_time() {
     const CLIENTS: u64 = 128;
     let mut controller = Controller::<()>::new(LIMITS);
@@ -203,7 +233,7 @@ fn shedding_ends_once_the_write_limit_serves_all_clients_in_time() {
 
     for now in (50..30_000).step_by(50) {
         let limit = if now < 5000 { 10_000 } else { 400_000 };
-        controller.tick(ms(now), Load { write_limit: Some(limit), ..Load::default() });
+        controller.tick(ms(now), limited(limit, Load::default()));
         for _ in 0..std::mem::take(&mut ready) {
             requests += 1;
             let start_ts = TimeStamp((now << 18) + requests);
@@ -233,7 +263,7 @@ fn write_that_exceeds_all_savings_still_starts() {
 fn long_wait_names_its_bottleneck() {
     for (lane, load, bottleneck) in [
         (Lane::Write, BUSY, Bottleneck::Cpu),
-        (Lane::Write, Load { write_limit: Some(1000), ..BUSY }, Bottleneck::DiskWrites),
+        (Lane::Write, limited(1000, BUSY), Bottleneck::DiskWrites),
         (Lane::Read, Load::default(), Bottleneck::Cpu),
         (Lane::Disk, BUSY, Bottleneck::DiskReads),
     ] {

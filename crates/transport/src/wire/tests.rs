@@ -141,9 +141,14 @@ fn merge_point() -> impl Strategy<Value = MergePoint> {
 
 fn status() -> impl Strategy<Value = StoreStatus> {
     let fields =
-        (0..3usize, any::<[bool; 4]>(), any::<[Option<u64>; 4]>(), vec(any::<u64>(), 0..5));
+        (0..3usize, any::<[bool; 4]>(), any::<[Option<u64>; 5]>(), vec(any::<u64>(), 0..5));
     fields.prop_map(
-        |(level, flags, [write_share, write_floor, disk_speed, latency_us], corrupt)| {
+        |(
+            level,
+            flags,
+            [write_share, write_floor, write_load, disk_speed, latency_us],
+            corrupt,
+        )| {
             let [is_backlogged, avoids_leaders, has_light_clients, is_applier_behind] = flags;
             let mut status = StoreStatus::default();
             status.disk_space = [DiskSpace::None, DiskSpace::Low, DiskSpace::Sufficient][level];
@@ -153,6 +158,7 @@ fn status() -> impl Strategy<Value = StoreStatus> {
             status.is_applier_behind = is_applier_behind;
             status.write_share = write_share;
             status.write_floor = write_floor;
+            status.write_load = write_load;
             status.disk_speed = disk_speed;
             status.fsync_latency = std::time::Duration::from_micros(latency_us.unwrap_or(0));
             status.corrupt_regions = corrupt.into_iter().map(RegionId).collect();

@@ -24,10 +24,28 @@ use crate::config::whole_ticks;
 pub(crate) struct PeerDisk {
     /// The bytes that both stores have recently replicated.
     pub(crate) shared_bytes: u64,
+    /// See [`StoreStatus::write_load`](crate::message::StoreStatus::write_load).
+    pub(crate) load: Option<u64>,
     /// See [`WriteRate::disk_speed`].
     pub(crate) speed: Option<u64>,
     /// The fsync latency, or zero if it is too short to matter.
     pub(crate) fsync_latency: Duration,
+}
+
+impl PeerDisk {
+    /// Returns the speed that the disk would have under this store's `load`. The log and the reads
+    /// that come with a load take up to half of a disk.
+    fn speed_at(&self, load: Option<u64>) -> Option<u64> {
+        let speed = self.speed?;
+        match self.load.zip(load) {
+            Some((lighter, load))
+                if lighter < load && !mutant!("lighter_load_is_not_discounted") =>
+            {
+                Some((speed as f64 * f64::midpoint(1.0, lighter as f64 / load as f64)) as u64)
+            }
+            _ => Some(speed),
+        }
+    }
 }
 
 /// The verdict on a store's own disk.
@@ -65,8 +83,10 @@ impl SlowDisk {
         if matters { self.fsync_latency } else { Duration::ZERO }
     }
 
-    pub(crate) fn tick(&mut self, own: &WriteRate, peers: &mut [PeerDisk]) {
-        self.peer_speed = majority_by(peers, |peer| Reverse(peer.speed)).and_then(|it| it.0);
+    /// Compares the disk, which has the write `load`, with those of `peers`.
+    pub(crate) fn tick(&mut self, own: &WriteRate, load: Option<u64>, peers: &mut [PeerDisk]) {
+        self.peer_speed =
+            majority_by(peers, |peer| Reverse(peer.speed_at(load))).and_then(|it| it.0);
         let peer_latency = majority_by(peers, |peer| peer.fsync_latency);
 
         let looks_slow = self.has_low_throughput(own)
@@ -91,12 +111,15 @@ impl SlowDisk {
     }
 
     fn has_low_throughput(&self, own: &WriteRate) -> bool {
-        let Some(speed) = own.speed_without_moves() else { return false };
+        let Some(speed) = own.disk_speed else { return false };
         let is_slower = self.speed_min().is_some_and(|speed_min| speed < speed_min);
 
-        // A slower disk that keeps up does no harm. But it must not recover just by losing its load.
+        // A slower disk that keeps up does no harm, and snapshots can take most of a healthy disk.
+        // Neither ends a verdict, or a slow disk would recover just by losing its load.
         let falls_behind = own.limit.is_some_and(|limit| Some(limit) < self.floor(own));
-        (is_slower || mutant!("busy_disk_is_slow")) && (falls_behind || self.is_slow)
+        let is_measurable = !own.is_moving || mutant!("moving_disk_is_judged");
+        (is_slower || mutant!("busy_disk_is_slow"))
+            && (self.is_slow || (falls_behind && is_measurable))
     }
 
     fn has_slow_fsyncs(&self, own: &WriteRate, peer_latency: Duration) -> bool {
@@ -140,12 +163,12 @@ mod tests {
 
     fn peer(shared_bytes: u64, speed: u64, latency_ms: u64) -> PeerDisk {
         let fsync_latency = Duration::from_millis(latency_ms);
-        PeerDisk { shared_bytes, speed: Some(speed), fsync_latency }
+        PeerDisk { shared_bytes, load: Some(100), speed: Some(speed), fsync_latency }
     }
 
     fn run(disk: &mut SlowDisk, ticks: u64, own: WriteRate, peers: &[PeerDisk]) -> bool {
         for _ in 0..ticks {
-            disk.tick(&own, &mut peers.to_vec());
+            disk.tick(&own, Some(100), &mut peers.to_vec());
         }
         disk.is_slow()
     }
@@ -158,11 +181,11 @@ mod tests {
     #[test]
     fn disk_is_slow_if_it_falls_behind_a_majority_of_its_peers() {
         let fast = peer(100, 1000, 0);
-        assert!(is_slow(rate(600, Some(120)), 0, &[fast, fast]));
-        assert!(!is_slow(rate(600, Some(150)), 0, &[fast, fast]), "it keeps up");
-        assert!(!is_slow(rate(800, Some(1)), 0, &[fast, fast]), "it is only in debt");
-        assert!(!is_slow(rate(600, Some(1)), 0, &[fast, peer(100, 600, 0)]));
-        assert!(!is_slow(rate(600, Some(1)), 0, &[]));
+        assert!(is_slow(rate(500, Some(100)), 0, &[fast, fast]));
+        assert!(!is_slow(rate(500, Some(130)), 0, &[fast, fast]), "it keeps up");
+        assert!(!is_slow(rate(700, Some(1)), 0, &[fast, fast]), "it is only in debt");
+        assert!(!is_slow(rate(500, Some(1)), 0, &[fast, peer(100, 500, 0)]));
+        assert!(!is_slow(rate(500, Some(1)), 0, &[]));
     }
 
     #[test]
@@ -171,6 +194,17 @@ mod tests {
         let peers = [idle, busy, idle, busy, idle];
         assert!(!is_slow(rate(500, Some(1)), 200, &peers));
         assert!(!is_slow(rate(500, None), 200, &peers));
+    }
+
+    #[test]
+    fn heavier_load_or_snapshots_explain_a_lower_speed() {
+        let light = [PeerDisk { load: Some(20), ..peer(100, 1000, 0) }; 2];
+        assert!(!is_slow(rate(400, Some(1)), 0, &light));
+        assert!(is_slow(rate(300, Some(1)), 0, &light));
+
+        let mut moving = rate(300, Some(1));
+        moving.is_moving = true;
+        assert!(!is_slow(moving, 0, &light));
     }
 
     #[test]

@@ -61,6 +61,8 @@ pub(crate) struct WriteRates {
     is_counting: bool,
     share: Option<u64>,
     floor: Option<u64>,
+    /// See [`StoreStatus::write_load`].
+    load: Option<u64>,
     limits: WriteLimits,
     /// The rate that `limits` allow in total, at the recent mix of regions.
     total_limit: Option<u64>,
@@ -96,6 +98,11 @@ impl WriteRates {
         self.counts.get(&store).map_or(0, |counts| counts.shared)
     }
 
+    /// See [`StoreStatus::write_load`].
+    pub(crate) fn load(&self) -> Option<u64> {
+        self.load
+    }
+
     pub(crate) fn limits(&self) -> WriteLimits {
         self.limits
     }
@@ -114,6 +121,7 @@ impl WriteRates {
         };
         new.write_share = settle(old.write_share, self.share);
         new.write_floor = settle(old.write_floor, self.floor);
+        new.write_load = settle(old.write_load, self.load);
         new.disk_speed = settle(old.disk_speed, self.engine.disk_speed);
     }
 
@@ -125,6 +133,7 @@ impl WriteRates {
         let total = received.sum();
         self.share = self.engine.limit.map(|limit| scale(limit, heaviest, total));
         self.floor = self.share.and(floor).map(|floor| scale(floor, heaviest, total));
+        self.load = self.is_counting.then_some(total);
         self.update_limits(cx);
 
         let mut others = cx.links.reachable_statuses(&cx.config, cx.ticks);

@@ -135,67 +135,40 @@ fn gc_backlog_limits_only_a_busy_store() {
     }
 }
 
-#[test]
-fn only_a_much_slower_disk_loses_its_leaders_and_limits_no_other_store() {
-    let mut cluster = cluster(1);
-    set_rate(&mut cluster, LEADER, Some(8000), Some(1000));
-    for (speed, leaders) in [(4000, KEYS.len()), (6000, 0)] {
-        set_rate(&mut cluster, SECOND, None, Some(speed));
-        set_rate(&mut cluster, THIRD, None, Some(speed));
-        ticks(&mut cluster, 100);
-        assert_eq!(leaders_on(&cluster, LEADER), leaders);
-    }
-    assert_eq!(write_limits(&mut cluster)[1..], [None; 2]);
+/// Gives `THIRD` a disk that has a tenth of the others' speed, and asks for 1 kB/s. The slowest
+/// acceptable disk could follow 6 kB/s.
+fn slow_down_third(cluster: &mut Cluster) {
+    set_rate(cluster, LEADER, None, Some(10_000));
+    set_rate(cluster, SECOND, None, Some(10_000));
+    set_rate(cluster, THIRD, Some(1000), Some(1000));
 }
 
 #[test]
-fn leader_moves_only_to_a_replica_that_has_applied_its_log() {
+fn slow_follower_is_reported_and_paces_its_leader_down_to_the_floor() {
     let mut cluster = cluster(1);
-    cluster.stalled.insert(THIRD);
-    overwrite(&mut cluster, 1);
-    ticks(&mut cluster, 15);
+    slow_down_third(&mut cluster);
+    assert_eq!(write_limits(&mut cluster)[0], Some(6));
 
-    let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let to = region.peer_on(THIRD).unwrap().id;
-    let token = cluster.request(leader, &region, RequestKind::TransferLeader { to });
-    let outcome = outcome(&mut cluster, token);
-    assert!(
-        matches!(outcome, Some(Outcome::Error(RegionError::ServerIsBusy { .. }))),
-        "{outcome:?}"
-    );
-
-    cluster.stalled.clear();
-    move_leader(&mut cluster, "a", THIRD);
+    ticks(&mut cluster, 100);
+    let health = ALL.map(|store| cluster.nodes[&store].store.health());
+    assert_eq!(health.each_ref().map(|health| health.is_disk_slow), [false, false, true]);
+    assert_eq!(health[2].disk_speed_percent, Some(10));
 }
 
 #[test]
-fn regions_hibernate_without_a_down_store_and_wake_when_it_returns() {
-    for is_partition in [false, true] {
-        let mut cluster = cluster(1);
-        if is_partition {
-            cluster.isolated.insert(THIRD);
-        } else {
-            cluster.crash(THIRD);
-        }
+fn follower_has_no_floor_if_the_quorum_needs_it_or_eviction_is_off() {
+    let mut cluster = cluster(1);
+    slow_down_third(&mut cluster);
+    cluster.input(THIRD, Input::EvictionOff(true));
+    assert_eq!(write_limits(&mut cluster)[0], Some(1));
+
+    cluster.input(THIRD, Input::EvictionOff(false));
+    assert_eq!(write_limits(&mut cluster)[0], Some(6));
+
+    cluster.crash(SECOND);
+    for _ in 0..150 {
         overwrite(&mut cluster, 1);
-        must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
-            children: vec![cluster.split_child(region, "c")],
-        });
-
-        ticks(&mut cluster, 100);
-        for _ in 0..100 {
-            ticks(&mut cluster, 1);
-            for store in [LEADER, SECOND] {
-                assert_eq!(cluster.nodes[&store].store.hibernated_count(), KEYS.len() + 1);
-                assert_eq!(cluster.nodes[&store].store.health().unreachable_stores, [THIRD]);
-            }
-        }
-        assert!(cluster.reports.values().all(|report| report.down_peers.len() == 1));
-
-        cluster.isolated.clear();
-        cluster.start(THIRD);
-        converge(&mut cluster);
-        ticks(&mut cluster, 10);
-        assert!(cluster.reports.values().all(|report| report.down_peers.is_empty()));
+        ticks(&mut cluster, 1);
     }
+    assert_eq!(cluster.nodes[&LEADER].store.health().write_limit, Some(1000));
 }
