@@ -336,8 +336,11 @@ settings! {
         /// Whether to replace a replica atomically with Raft joint consensus. If false, the new
         /// voter is added before the old one is removed, so the region briefly has an extra voter.
         enable_joint_consensus "schedule.enable-joint-consensus": bool = true;
-        /// Whether to move leaders off a store that is much slower than the other stores, or partly
-        /// cut off from them. The store gets leaders again after it has recovered.
+        /// Whether to evict a store that is much slower than the other stores, or partly cut off from
+        /// them. An evicted store gives up its leaders until it has recovered, and its replicas if
+        /// its disk stays slow for 10 minutes. If false, a slow store keeps both, and writes slow
+        /// down to its pace, however slow it is. A store that is hung, full or corrupt, or whose
+        /// Raft log is backlogged, still gives up its leaders.
         enable_evict_slow_store "schedule.enable-evict-slow-store": bool = true;
     }
     /// The number of replicas and their placement.

@@ -107,7 +107,7 @@ pub use key_mode::{KeyModeRelease, ReleaseStep};
 pub use member::Member;
 pub use metadata::{History, Keyspace, MetadataChange};
 #[cfg(feature = "mutants")]
-pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
+pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES, SLOW_DISK_MUTANTS};
 pub use record::Record;
 pub use rules::{
     DEFAULT_RULE, DEFAULT_RULE_GROUP, Label, LabelConstraint, LabelOp, LabelRule, LabelTtl,

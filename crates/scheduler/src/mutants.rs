@@ -13,7 +13,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("busy_zone_is_skipped", "a repair doubles up a zone because the right zone is busy"),
     ("cold_regions_move_first", "new stores get their load only with the last of their data"),
     ("disconnected_store_is_drained", "a store is drained after missing two heartbeats"),
-    ("evicted_store_keeps_its_leaders", "a slow store keeps leading its regions"),
+    ("evicted_store_keeps_its_leaders", "a manually evicted store keeps leading its regions"),
     ("fresh_splits_are_merged", "a region is merged right after it was split"),
     ("hot_balance_without_tolerance", "a hot region keeps moving between stores"),
     ("ids_issued_before_fsync", "a region leader receives an id that a crash rolls back"),
@@ -45,6 +45,19 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("targets_ignore_constraints", "a replica moves to a store that its rule excludes"),
 ];
 
+/// The mutants of automatic eviction, and of the moves off a slow disk.
+pub const SLOW_DISK_MUTANTS: &[(&str, &str)] = &[
+    ("drain_ignores_free_space", "the replicas of a slow store fill up another store"),
+    ("drained_store_is_refilled_soon", "a slow store gets its replicas back as soon as it is idle"),
+    ("eviction_ignores_the_setting", "a slow store is evicted although that is turned off"),
+    ("eviction_outlasts_the_majority", "a store stays evicted although most stores are sick"),
+    ("eviction_starts_without_a_majority", "a store is evicted although no majority is well"),
+    ("sick_store_is_a_target", "replicas and leaders move to a slow store"),
+    ("slow_periods_add_up", "a disk that is slow only at times loses its replicas"),
+    ("slow_store_is_drained_at_once", "a disk that is slow for a minute loses its replicas"),
+    ("slow_store_keeps_its_replicas", "replicas stay on a slow disk while others have room"),
+];
+
 /// The mutants that make timestamps or GC lose track of the time.
 pub const CLOCK_MUTANTS: &[(&str, &str)] = &[
     ("gc_counts_skipped_time", "a clock step lets GC remove young versions"),
@@ -70,7 +83,6 @@ pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
         "a new leader serves requests before applying all committed records",
     ),
     ("distant_scheduler_keeps_leading", "a scheduler behind a slow network stays the leader"),
-    ("busy_store_is_evicted", "a store is evicted although the others are as slow"),
     ("slow_network_is_ignored", "a store behind a slow network keeps its leaders"),
     ("full_scheduler_has_no_reserve", "timestamps stop when the disks are full"),
     ("health_ignores_evidence", "an outage with an unknown cause counts as healthy"),

@@ -251,6 +251,11 @@ impl Coordinator<'_> {
         }
         let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
         self.review_transfers(plan, &steps);
+        if let Change::Replace { from, .. } = plan.change
+            && self.health().stays_slow(from)
+        {
+            self.stores.note_drain(from, self.state.now());
+        }
 
         // The other region of a merge gets an operator that has only the final merge step.
         let now = self.state.now();

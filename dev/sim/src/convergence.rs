@@ -14,8 +14,9 @@
 //! Even seeds run a *labelled* cluster of 6 to 30 stores, with random locations, capacities and
 //! rules (`topology.rs`). Every rule that the stores can satisfy must be met (`placement.rs`).
 //!
-//! Each seed also runs two other scenarios. One checks timestamps against the time (`clocks.rs`),
-//! and one how soon new stores relieve the old ones (`relief.rs`).
+//! Each seed also runs three other scenarios. They check timestamps against the time (`clocks.rs`),
+//! how soon new stores relieve the old ones (`relief.rs`), and the reactions to slow disks
+//! (`slow_disks.rs`).
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
@@ -34,6 +35,7 @@ mod races;
 mod relief;
 mod rules;
 mod sickness;
+mod slow_disks;
 mod topology;
 mod traffic;
 
@@ -64,6 +66,7 @@ const REQUIRED_PROBES: &[&str] = &[
 #[cfg(feature = "marks")]
 const LABEL_MUTANTS: &[&str] = &[
     "busy_zone_is_skipped",
+    "evicted_store_keeps_its_leaders",
     "leaders_ignore_roles",
     "moves_ignore_isolation",
     "targets_ignore_constraints",
@@ -126,6 +129,7 @@ impl Simulation for Clusters {
                 "regions_scattered",
                 "rule_boundary_splits",
                 "sicknesses",
+                "slow_disk_moves",
                 "policies_met",
                 "policies_unsatisfiable",
             ],
@@ -135,7 +139,7 @@ impl Simulation for Clusters {
     ];
     #[cfg(feature = "marks")]
     const MUTANTS: &'static [&'static [runner::Mutant]] =
-        &[scheduler::MUTANTS, scheduler::CLOCK_MUTANTS];
+        &[scheduler::MUTANTS, scheduler::CLOCK_MUTANTS, scheduler::SLOW_DISK_MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
         // A mutant runs only in the scenario that is meant to catch it.
@@ -143,6 +147,9 @@ impl Simulation for Clusters {
         if let Some(name) = settings.mutant {
             if scheduler::CLOCK_MUTANTS.iter().any(|mutant| mutant.0 == name) {
                 return runner::run_scenario::<clocks::Clocks>(seed, settings);
+            }
+            if scheduler::SLOW_DISK_MUTANTS.iter().any(|mutant| mutant.0 == name) {
+                return runner::run_scenario::<slow_disks::SlowDisks>(seed, settings);
             }
             if name == "cold_regions_move_first" {
                 return runner::run_scenario::<relief::Relief>(seed, settings);
@@ -157,6 +164,10 @@ impl Simulation for Clusters {
         if runner::run_scenario::<clocks::Clocks>(seed, untraced).violation.is_some() {
             return runner::run_scenario::<clocks::Clocks>(seed, settings);
         }
+        let slow_disks = runner::run_scenario::<slow_disks::SlowDisks>(seed, untraced);
+        if slow_disks.violation.is_some() {
+            return runner::run_scenario::<slow_disks::SlowDisks>(seed, settings);
+        }
         let relief = runner::run_scenario::<relief::Relief>(seed, untraced);
         if relief.violation.is_some() {
             return runner::run_scenario::<relief::Relief>(seed, settings);
@@ -164,6 +175,7 @@ impl Simulation for Clusters {
 
         let mut run = runner::run_scenario::<Clusters>(seed, settings);
         run.counts.extend(relief.counts.into_iter().filter(|(name, _)| name.ends_with("_ms")));
+        run.counts.extend(slow_disks.counts.into_iter().filter(|it| it.0 == "slow_disk_moves"));
         run
     }
 }
@@ -300,7 +312,7 @@ impl Scenario for Clusters {
 impl Clusters {
     fn start_converging(&mut self) {
         let minutes = if self.cluster.sampling_delay().is_zero() { 30 } else { 60 };
-        self.enter(Phase::Converging, minutes * MINUTE);
+        self.enter(Phase::Converging, minutes * MINUTE + self.cluster.sickness_delay());
         self.convergence_deadline = self.deadline;
     }
 

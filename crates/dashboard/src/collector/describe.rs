@@ -124,6 +124,7 @@ pub(crate) fn purpose(name: &str) -> String {
         "transfer-hot-read-leader" | "move-hot-write-peer" => "spreading the load",
         "evict-leader" => "moving the leader off its store",
         "leave-full-store" | "move-off-low-space-store" => "freeing disk space",
+        "move-off-slow-store" => "moving a replica off a slow disk",
         "make-up-replica" | "add-rule-learner" => "adding a missing replica",
         "remove-extra-replica" | "remove-learner" => "removing a surplus replica",
         "replace-down-replica" => "replacing a replica that is down",

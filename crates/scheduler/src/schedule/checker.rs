@@ -1,12 +1,12 @@
 //! Checkers, which detect problems with a single region and plan the most urgent repair, or
 //! which find a small region to merge.
 
+mod drain;
 mod isolation;
 pub(crate) mod leader;
 pub(crate) mod merge;
 mod rearrange;
 mod replica;
-mod space;
 
 use super::{
     fit::Fit,

@@ -59,12 +59,17 @@ pub struct ScheduleConfig {
     /// Leaders are moved only between stores whose leader counts differ by at least twice this
     /// value.
     pub leader_tolerance: u64,
-    /// Whether slow, stalled and cut-off stores lose their leaders automatically.
+    /// Whether slow, stalled and cut-off stores are evicted automatically. Only an evicted store
+    /// loses its replicas for a slow disk.
     pub enable_evict_slow_store: bool,
     /// How long heartbeats must show a symptom before a store counts as sick. This should exceed
     /// the heartbeat interval and the eight seconds over which stores measure round trips, so that a
     /// symptom of all stores is not taken for that of the first.
     pub sick_store_time: Duration,
+    /// How long an evicted store must report a slow disk without interruption before its replicas
+    /// move. Copying them loads the other stores, so this outlasts a disk snapshot or a short
+    /// throttling.
+    pub slow_store_drain_time: Duration,
     /// How long a store must be well before its first automatic eviction ends.
     pub eviction_probation: Duration,
     /// The conf change sequence used to move a peer to another store.
@@ -151,6 +156,7 @@ impl Default for ScheduleConfig {
             leader_tolerance: 5,
             enable_evict_slow_store: true,
             sick_store_time: Duration::from_secs(15),
+            slow_store_drain_time: Duration::from_secs(10 * 60),
             eviction_probation: Duration::from_secs(30),
             change_style: ChangeStyle::Joint,
             location_labels: Vec::new(),

@@ -1,4 +1,7 @@
-//! Moves leaders off evicted stores. `stores/eviction.rs` decides which stores those are.
+//! Moves leaders off the stores that an administrator has evicted.
+//!
+//! A store that is evicted automatically sheds its leaders by itself, because it knows sooner which
+//! followers can take over. The scheduler only sends it no leaders (`stores/eviction.rs`).
 
 use types::{RegionId, StoreId, marks::mutant};
 
@@ -7,16 +10,15 @@ use super::{
     operator::{Cause, Class, Plan, Priority},
     view::ClusterView,
 };
-use crate::{Change, Step, cluster::StoreRole, stores::eviction::Evictions};
+use crate::{Change, Step, cluster::StoreRole};
 
 /// The number of leaders that are checked per evicted store and tick.
 const LEADERS_PER_TICK: usize = 64;
 
 impl Coordinator<'_> {
-    /// Starts leader transfers away from the evicted stores.
+    /// Starts leader transfers away from the manually evicted stores.
     pub(super) fn transfer_evicted_leaders(&mut self) {
-        let Evictions { manual, automatic } = self.health().evictions;
-        let stores: Vec<StoreId> = manual.iter().chain(automatic.keys()).copied().collect();
+        let stores: Vec<StoreId> = self.health().evictions.manual.iter().copied().collect();
         if stores.is_empty() || mutant!("evicted_store_keeps_its_leaders") {
             return;
         }
@@ -73,14 +75,12 @@ fn plan_transfer(view: &ClusterView<'_>, id: RegionId) -> Option<Plan> {
         return None;
     }
 
-    // A new leader would send the snapshot again. That is the lesser harm if this leader is sick.
-    let from = region.leader?.store_id;
-    let is_sending = view.operators.get(id).is_some_and(|it| it.is_sending(region, &view.health));
-    if is_sending && !view.health.is_impaired(from) {
+    // A new leader would send the snapshot again.
+    if view.operators.get(id).is_some_and(|it| it.is_sending(region, &view.health)) {
         return None;
     }
 
-    let to = view.best_leader(region, from)?;
+    let to = view.best_leader(region, region.leader?.store_id)?;
     let change = Change::TransferLeader { to };
     let plan = Plan { region: id, desc: "evict-leader", cause: Cause::Evict, priority, change };
     view.filter_leader_target(to).is_none().then_some(plan)

@@ -150,12 +150,13 @@ impl ClusterView<'_> {
         }
 
         let is_busy = known.stats.as_ref().is_some_and(|stats| stats.is_busy);
+        let is_sick = || self.health.is_impaired(store) && !mutant!("sick_store_is_a_target");
         match self.health.liveness(store) {
             Liveness::Down => Some(FilterReason::Down),
             Liveness::Disconnected => Some(FilterReason::Disconnected),
             Liveness::Serving if is_busy => Some(FilterReason::Busy),
             Liveness::Serving if self.health.is_full(store) => Some(FilterReason::LowSpace),
-            Liveness::Serving if self.health.is_impaired(store) => Some(FilterReason::Sick),
+            Liveness::Serving if is_sick() => Some(FilterReason::Sick),
             Liveness::Serving => None,
         }
     }

@@ -18,8 +18,9 @@ const QUEUE_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Urgency {
     need: Need,
-    /// The number of healthy voters beyond the quorum.
-    spare_voters: usize,
+    /// The number of healthy voters beyond the quorum, without those on slow disks. It is negative
+    /// if writes wait for a slow disk.
+    spare_voters: isize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +29,7 @@ enum Need {
     Quick,
     /// A voter is lost or missing.
     Lost,
-    /// A replica must leave a store that is offline or short of space.
+    /// A replica must leave a store that is offline, short of space or slow.
     Drain,
     /// A replica would be better placed elsewhere.
     Location,
@@ -40,8 +41,7 @@ impl Urgency {
         let health = &view.health;
         let peers = &region.region.peers;
         let voters = peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let must_drain =
-            |peer: &Peer| health.is_offline(peer) || health.is_short_of_space(peer.store_id);
+        let must_drain = |peer: &Peer| health.is_offline(peer) || health.must_drain(peer.store_id);
 
         let is_quick = plan.is_some_and(|plan| match plan.change {
             Change::Remove { store } => view.filter_peer_source(store).is_none(),
@@ -59,8 +59,11 @@ impl Urgency {
             Need::Location
         };
 
-        let healthy = voters.clone().filter(|peer| health.is_healthy(region, peer)).count();
-        Urgency { need, spare_voters: healthy.saturating_sub(voters.count() / 2 + 1) }
+        let is_sound =
+            |peer: &&Peer| health.is_healthy(region, peer) && !health.is_disk_slow(peer.store_id);
+        let sound = voters.clone().filter(is_sound).count();
+        let quorum = voters.count() / 2 + 1;
+        Urgency { need, spare_voters: sound.cast_signed() - quorum.cast_signed() }
     }
 }
 

@@ -12,7 +12,7 @@ use types::{StoreId, limits};
 
 use super::view::ClusterView;
 use crate::{
-    RegionInfo, StoreStats,
+    RegionInfo, StoreState, StoreStats,
     stores::{Health, Liveness},
 };
 
@@ -87,6 +87,11 @@ impl Health<'_> {
         self.space(id).is_some_and(|(available, floor)| available < floor)
     }
 
+    /// Returns whether the state of the store's disk asks for replicas to leave.
+    pub(crate) fn must_drain(&self, id: StoreId) -> bool {
+        self.is_short_of_space(id) || self.stays_slow(id)
+    }
+
     /// Returns the store's free bytes and its floor, or `None` if its capacity is unknown. The
     /// floor is half of the free space at which the store stops receiving replicas.
     fn space(&self, id: StoreId) -> Option<(i64, i64)> {
@@ -136,11 +141,18 @@ impl ClusterView<'_> {
         let size = |store| 1.0 / self.disks().scales.get(&store).unwrap_or(&1.0);
         let mean_fill = self.mean_fill.get_or_init(|| {
             let weight: i64 = self.stores().map(|store| self.load(store).weight).sum();
-            let up = self.health.up_stores();
+            let up = self.health.up_stores().filter(|&id| !self.is_emptying(id));
             let sizes = up.filter(|&id| self.health.liveness(id) != Liveness::Down).map(size);
             weight as f64 / sizes.sum::<f64>()
         });
         (mean_fill * size(store)) as i64
+    }
+
+    /// Returns whether replicas are leaving a store that is meant to keep none.
+    pub(crate) fn is_emptying(&self, store: StoreId) -> bool {
+        self.load(store).removing > 0
+            && (self.health.state(store) == Some(StoreState::Offline)
+                || self.health.stays_slow(store))
     }
 
     fn disks(&self) -> &Disks {

@@ -1,10 +1,13 @@
-//! Leader eviction, which keeps leaders off a store while its replicas stay in place.
+//! Leader eviction. The scheduler tells an evicted store to shed its leaders, and sends it no others.
 //!
 //! An administrator can evict any store. The scheduler evicts a sick store (`stores/faults.rs`) if
 //! a majority of the stores is well. That eviction ends once the store has been well for a
 //! *probation* time. A store may be sick only while it leads, so each relapse extends the
 //! probation. Afterwards, the leader balancer gives the store its share of the leaders back. A store
 //! that is far from the others is evicted in the same way.
+//!
+//! If the disk of an evicted store stays slow, its replicas move too (`schedule/checker/drain.rs`).
+//! Such a store looks well as soon as it is idle, so it gets the longest probation.
 //!
 //! Both kinds of eviction are persisted as settings, so they survive a scheduler failover. Older
 //! versions ignore these settings.
@@ -108,6 +111,8 @@ pub(crate) struct EvictionProgress {
     well_since: Option<Duration>,
     /// The end and the probation of the last automatic eviction.
     last_eviction: Option<(Duration, Duration)>,
+    /// When a replica last began to leave the store because of its slow disk.
+    drained_at: Option<Duration>,
     /// Whether the store had leaders when it was last fit to lead, and was meant to keep some.
     had_leaders: bool,
     /// The period in which the store gets its leaders back.
@@ -139,6 +144,13 @@ impl Health<'_> {
         self.store(id).is_some_and(|known| self.now < known.eviction.probation_end)
     }
 
+    /// Returns whether the store has recently lost a replica because of its slow disk.
+    pub(crate) fn was_drained(&self, id: StoreId) -> bool {
+        let drained_at = self.store(id).and_then(|known| known.eviction.drained_at);
+        drained_at.is_some_and(|at| self.now < at + PROBATION_MAX)
+            && !mutant!("drained_store_is_refilled_soon")
+    }
+
     /// Returns whether a majority of the stores is well, and could take over more leaders.
     fn can_evict(&self) -> bool {
         let can_take_over = |id: &StoreId| {
@@ -146,7 +158,7 @@ impl Health<'_> {
             self.is_well(*id) && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
         };
         2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
-            || mutant!("busy_store_is_evicted")
+            || mutant!("eviction_starts_without_a_majority")
     }
 }
 
@@ -199,12 +211,17 @@ impl Stores {
         progress.well_since = is_well.then(|| progress.well_since.unwrap_or(now));
 
         let mut record = None;
-        let is_enabled = health.config.enable_evict_slow_store;
+        let is_enabled =
+            health.config.enable_evict_slow_store || mutant!("eviction_ignores_the_setting");
         if let Some(&probation) = health.evictions.automatic.get(&id) {
             let has_recovered = progress.well_since.is_some_and(|since| now >= since + probation);
-            if has_recovered || !is_enabled || health.are_most_stores_sick() {
+            let is_pointless =
+                health.are_most_stores_sick() && !mutant!("eviction_outlasts_the_majority");
+            if has_recovered || !is_enabled || is_pointless {
                 progress.last_eviction = Some((now, probation));
                 record = Some(self.put_automatic_eviction(id, None));
+            } else if health.was_drained(id) && probation < PROBATION_MAX {
+                record = Some(self.put_automatic_eviction(id, Some(PROBATION_MAX)));
             }
         } else if is_enabled && !is_well && is_unfit && health.can_evict() {
             let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
@@ -285,7 +302,12 @@ impl Stores {
         }
     }
 
-    /// Starts an automatic eviction with the given probation, or ends it.
+    /// Notes that a replica leaves a store whose disk stays slow.
+    pub(crate) fn note_drain(&mut self, id: StoreId, now: Duration) {
+        self.registered(id).eviction.drained_at = Some(now);
+    }
+
+    /// Sets the probation of an automatic eviction, or ends the eviction.
     fn put_automatic_eviction(&self, id: StoreId, probation: Option<Duration>) -> Record {
         let mut stores = self.evictions.automatic.clone();
         stores.retain(|&other, _| other != id && !self.is_removed(other));

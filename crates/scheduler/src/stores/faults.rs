@@ -21,7 +21,7 @@ use super::{
 pub enum Fault {
     /// An fsync does not return.
     DiskHung,
-    /// Fsyncs or flushes take much longer than on other stores.
+    /// The store reports that its disk is much slower than those of the other replicas.
     DiskSlow,
     /// The store accepts no new data.
     DiskFull,
@@ -103,6 +103,8 @@ impl Fault {
 /// The current symptoms of one store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Symptoms {
+    /// Since when every heartbeat has reported a slow disk.
+    slow_disk_since: Option<Duration>,
     hung_disk: Symptom,
     backlog: Symptom,
     scheduler_link: Symptom,
@@ -161,7 +163,11 @@ impl<'a> Health<'a> {
         let running = unreachable.filter(|&other| self.liveness(other) == Liveness::Serving);
         let link = |other| old.store_links.get(&other).copied().unwrap_or_default();
 
+        let is_slow = report.is_disk_slow
+            || (mutant!("slow_periods_add_up") && old.slow_disk_since.is_some());
+
         Symptoms {
+            slow_disk_since: is_slow.then(|| old.slow_disk_since.unwrap_or(self.now)),
             hung_disk: old.hung_disk.observe(report.is_disk_hung(), self),
             backlog: old.backlog.observe(has_backlog(report), self),
             scheduler_link: old.scheduler_link.observe(report.is_forwarded, self),
@@ -169,6 +175,27 @@ impl<'a> Health<'a> {
             distance: old.distance.observe(is_far, self),
             store_links: running.map(|other| (other, link(other).observe(true, self))).collect(),
         }
+    }
+
+    /// Returns whether the store's last heartbeat reported a slow disk.
+    pub(crate) fn is_disk_slow(&self, id: StoreId) -> bool {
+        self.report(id).is_some_and(|report| report.is_disk_slow)
+    }
+
+    /// Returns whether the store's disk has been slow for so long that its replicas should move.
+    ///
+    /// The store must be evicted. Nothing therefore moves if eviction is off or most stores are sick.
+    pub(crate) fn stays_slow(&self, id: StoreId) -> bool {
+        let is_overdue = |since| {
+            self.now >= since + self.config.slow_store_drain_time
+                || mutant!("slow_store_is_drained_at_once")
+        };
+        self.evictions.automatic.contains_key(&id)
+            && self
+                .store(id)
+                .and_then(|known| known.symptoms.slow_disk_since)
+                .is_some_and(is_overdue)
+            && !mutant!("slow_store_keeps_its_replicas")
     }
 
     /// Returns whether the store's last heartbeat shows it much farther from its peers than the
@@ -198,7 +225,7 @@ impl<'a> Health<'a> {
     /// Returns whether the store has a lasting fault that delays the regions that it leads.
     pub(crate) fn is_sick(&self, id: StoreId) -> bool {
         let Some(KnownStore { symptoms, .. }) = self.store(id) else { return false };
-        self.report(id).is_some_and(|report| report.is_disk_slow)
+        self.is_disk_slow(id)
             || symptoms.hung_disk.is_lasting
             || symptoms.backlog.is_lasting
             || symptoms.scheduler_link.is_lasting
@@ -226,9 +253,12 @@ impl<'a> Health<'a> {
         2 * sick > self.up_stores().filter(|&id| self.liveness(id) != Liveness::Down).count()
     }
 
-    /// Returns whether the store cannot take writes right now, or is sick while most are not.
+    /// Returns whether the store cannot keep up with writes right now, or is sick while most are not.
+    /// A slow disk always counts, because the store has already compared it with others.
     pub(crate) fn is_impaired(&self, id: StoreId) -> bool {
-        let is_blocked = |report: &HealthReport| report.is_backlogged || report.is_disk_hung();
+        let is_blocked = |report: &HealthReport| {
+            report.is_backlogged || report.is_disk_hung() || report.is_disk_slow
+        };
         self.report(id).is_some_and(is_blocked)
             || (self.is_sick(id) && !self.are_most_stores_sick())
     }
@@ -264,7 +294,7 @@ impl<'a> Health<'a> {
 
         match fault {
             Fault::DiskHung => is_hung,
-            Fault::DiskSlow => report.is_some_and(|report| report.is_disk_slow) && !is_hung,
+            Fault::DiskSlow => self.is_disk_slow(id) && !is_hung,
             Fault::DiskFull => self.is_full(id),
             Fault::LowSpace => self.is_short_of_space(id),
             Fault::Backlogged => symptoms.backlog.is_lasting,
@@ -273,8 +303,11 @@ impl<'a> Health<'a> {
             Fault::StoreLink => self.broken_links(id).next().is_some(),
             Fault::NetworkSlow => symptoms.network.is_lasting,
             Fault::Distant => is_distant,
-            // A distant store's eviction is permanent, and must not look like an incident.
-            Fault::Evicted => self.evictions.automatic.contains_key(&id) && !is_distant,
+            // A distant store's eviction is permanent, and must not look like an incident. But
+            // only this fault keeps replicas off a store that has just been drained.
+            Fault::Evicted => {
+                self.evictions.automatic.contains_key(&id) && (!is_distant || self.was_drained(id))
+            }
             Fault::EvictedManually => self.evictions.manual.contains(&id),
         }
     }

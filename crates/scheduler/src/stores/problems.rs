@@ -41,15 +41,19 @@ impl Health<'_> {
                 continue;
             };
 
-            let mut found = match &stats.health.problems {
+            let mut found: Vec<Problem> = match &stats.health.problems {
                 Some(reported) => {
                     reported.iter().filter_map(|it| of_voters(regions, id, it)).collect()
                 }
                 None => vec![Problem::new(ProblemKind::NoReport)],
             };
 
-            // A disk that is also slow relative to the others has a fault instead.
-            if stats.health.disk_latency >= HARMFUL_FSYNC && !stats.health.is_disk_slow {
+            if stats.health.is_disk_slow {
+                // The fault says enough. Its followers are meant to fall behind, and delay no client.
+                found.retain(|it| {
+                    it.kind != ProblemKind::StalledProposals || leads_any(regions, id, it)
+                });
+            } else if stats.health.disk_latency >= HARMFUL_FSYNC {
                 found.push(Problem::new(ProblemKind::SlowDisk));
             }
             problems.extend(found.into_iter().map(|problem| (Some(id), problem)));
@@ -77,6 +81,11 @@ impl Health<'_> {
         }
         stalled
     }
+}
+
+/// Returns whether `store` leads a region that the problem lists.
+fn leads_any(regions: &RegionTree, store: StoreId, problem: &Problem) -> bool {
+    problem.regions.iter().filter_map(|id| regions.get(*id)).any(|info| info.is_led_by(store))
 }
 
 /// Restricts a problem to the regions in which `store` votes. No client waits for a learner,

@@ -336,12 +336,14 @@ impl Cluster {
                 }
             }
             Event::StoreHeartbeat(stats) => {
-                self.observe_store_heartbeat(stats.store_id);
-                let machine = self.machines.get_mut(&stats.store_id).unwrap();
+                let id = stats.store_id;
+                self.observe_store_heartbeat(id);
+                let machine = self.machines.get_mut(&id).unwrap();
                 machine.last_heartbeat = self.now;
                 machine.stream_closed = false;
                 // Heartbeats from tombstone stores are rejected, so ignore errors.
                 let _ = self.call(|core, now| core.store_heartbeat(now, *stats));
+                self.shed_leaders(id);
             }
             Event::RegionHeartbeat(report) => self.on_region_heartbeat(*report),
             Event::OperatorStep(step) => self.execute(&step),
@@ -474,7 +476,9 @@ impl Cluster {
     fn send_store_heartbeat(&mut self, id: StoreId) {
         let machine = &self.machines[&id];
         let is_connected = machine.is_alive() && self.now >= machine.partitioned_until;
-        if is_connected && !self.is_lost() {
+        // Missed heartbeats restart a probation, so the longest one would rarely end.
+        let is_reliable = self.sickness == Sickness::Ended && self.is_evicted_automatically(id);
+        if is_connected && (is_reliable || !self.is_lost()) {
             let is_on_store = |group: &&Group| group.info.region.peer_on(id).is_some();
             let mut stats = StoreStats {
                 store_id: id,
@@ -613,18 +617,34 @@ impl Cluster {
             return;
         }
         assert!(self.has_majority(group), "region {region} has lost its quorum: {group:?}");
+        assert!(self.change_leader(region, |_, _| true), "region {region} has no candidate");
+    }
+
+    /// Makes a random available voter the leader, among those on the stores that `accepts`.
+    /// Returns false if there is none.
+    pub(super) fn change_leader(
+        &mut self,
+        region: RegionId,
+        accepts: impl Fn(&Cluster, StoreId) -> bool,
+    ) -> bool {
+        let group = &self.groups[&region];
         let candidates: Vec<Peer> = group
             .peers()
             .iter()
             .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter))
-            .filter(|peer| self.is_available(group, peer))
+            .filter(|peer| self.is_available(group, peer) && accepts(self, peer.store_id))
             .copied()
             .collect();
+        if candidates.is_empty() {
+            return false;
+        }
+
         let chosen = candidates[self.rng.range(0..candidates.len() as u64) as usize];
         let info = &mut self.groups.get_mut(&region).unwrap().info;
         info.leader = Some(chosen);
         info.term += 1;
         self.send_region_heartbeat(region);
+        true
     }
 
     fn split(&mut self, requested: &Region, ids: &SplitIds, key: Option<Bytes>) {

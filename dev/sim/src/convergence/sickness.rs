@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use scheduler::StoreStats;
+use scheduler::{Fault, StoreStats};
 use types::{PeerRole, StoreId, limits};
 
 use super::{
     cluster::{Cluster, Event, MIB},
     group::Group,
+    slow_disks::LONGEST_PROBATION,
 };
 use crate::counts::count;
 
@@ -41,16 +42,54 @@ impl Cluster {
             Sickness::Ended => return false,
         };
         self.last_activity = self.now;
-        // Under random rules, the model cannot predict the moves back to the store that was full.
-        if self.sickness == Sickness::Ended && self.topology.is_some() {
-            self.last_activity += REFILL_DELAY;
-        }
-
         if self.rng.chance(0.5) {
             let delay = self.random_seconds(1..90);
             self.after(delay, Event::Failover);
+            self.last_activity += delay;
+        }
+
+        // Under random rules, the model cannot predict all moves off the slow store, or back to the
+        // store that was full.
+        if self.topology.is_some() {
+            let has_ended = self.sickness == Sickness::Ended;
+            self.last_activity +=
+                if has_ended { REFILL_DELAY } else { self.config.slow_store_drain_time };
         }
         true
+    }
+
+    /// Returns how long the scheduler waits on purpose before it completes the current stage.
+    pub(super) fn sickness_delay(&self) -> Duration {
+        match self.sickness {
+            Sickness::NotStarted => Duration::ZERO,
+            Sickness::Active { .. } => self.config.slow_store_drain_time,
+            Sickness::Ended => LONGEST_PROBATION,
+        }
+    }
+
+    pub(super) fn is_evicted_automatically(&self, store: StoreId) -> bool {
+        self.scheduler().store_faults(store).contains(&Fault::Evicted)
+    }
+
+    /// Lets a store react to its heartbeat response. Like the stores of other programs, it leaves a
+    /// manual eviction to the scheduler.
+    pub(super) fn shed_leaders(&mut self, store: StoreId) {
+        if !self.is_evicted_automatically(store) {
+            return;
+        }
+        // The balancers return to the store after its probation.
+        if self.sickness == Sickness::Ended {
+            self.last_activity = self.last_activity.max(self.now);
+        }
+
+        let is_led = |group: &Group| group.info.leader.is_some_and(|it| it.store_id == store);
+        let led = self.groups.iter().filter(|(_, group)| is_led(group));
+        for region in Vec::from_iter(led.map(|(region, _)| *region)) {
+            let is_fit = |this: &Cluster, to| !this.is_sick(to) && !this.scheduler().is_evicted(to);
+            if self.change_leader(region, is_fit) {
+                count("leaders_shed");
+            }
+        }
     }
 
     fn start_sickness(&mut self) -> Sickness {
@@ -68,11 +107,8 @@ impl Cluster {
 
     /// Adds the state of the store's disk to a heartbeat.
     pub(super) fn report_disk(&self, stats: &mut StoreStats) {
-        stats.health.disk_latency = Duration::from_millis(2);
         let Sickness::Active { slow, small, space_bytes } = self.sickness else { return };
-        if stats.store_id == slow {
-            stats.health.disk_latency = Duration::from_millis(250);
-        }
+        stats.health.is_disk_slow = stats.store_id == slow;
         if stats.store_id == small {
             stats.available = space_bytes.saturating_sub(self.used_bytes(small));
         }
@@ -100,15 +136,24 @@ impl Cluster {
             }
         }
 
-        let Sickness::Active { small, space_bytes, .. } = self.sickness else { return None };
+        let Sickness::Active { slow, small, space_bytes } = self.sickness else { return None };
         let is_short = space_bytes < FLOOR_BYTES + self.used_bytes(small);
         let healthy = || in_service.iter().filter(|&&store| !self.is_sick(store));
         for group in self.groups.values() {
             let has_peer = |store: &StoreId| group.info.region.peer_on(*store).is_some();
-            let is_target = |to: &StoreId| !has_peer(to) && self.may_move(group, small, *to);
-            if is_short && has_peer(&small) && healthy().any(is_target) {
+            let can_leave = |from| {
+                has_peer(&from)
+                    && healthy().any(|to| !has_peer(to) && self.may_move(group, from, *to))
+            };
+            if is_short && can_leave(small) {
                 return Some(format!(
                     "store {small} lacks space for{}",
+                    self.describe(&group.info)
+                ));
+            }
+            if can_leave(slow) {
+                return Some(format!(
+                    "slow store {slow} still holds{}",
                     self.describe(&group.info)
                 ));
             }

@@ -53,11 +53,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.fill(source, -smallest) > fill_min && view.filter_peer_source(source).is_none()
     });
 
-    // The replicas of a leaving store will fill the empty stores.
-    let is_draining = |store| {
-        view.health.state(store) == Some(StoreState::Offline) && view.load(store).removing > 0
-    };
-    if view.stores().any(is_draining) {
+    // The replicas of a leaving or slow store will fill the empty stores.
+    if view.stores().any(|store| view.is_emptying(store)) {
         sources.retain(|&source| view.load(source).weight > view.share(source));
     }
 

@@ -9,7 +9,7 @@
 //! 3. Promote a learner that fills a voter's slot.
 //! 4. Fill an empty slot for a voter. If a voter is lost, offline or misplaced, the new voter
 //!    replaces it.
-//! 5. Move a peer off a store that is running out of disk space (`space.rs`).
+//! 5. Move a peer off a store that is running out of disk space or stays slow (`drain.rs`).
 //! 6. Move peers apart if they needlessly share a failure domain (`isolation.rs`).
 //! 7. Fill an empty slot for a learner.
 //!
@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 
 use types::{Peer, PeerRole, StoreId, marks::mutant};
 
-use super::{Repair, isolation, space};
+use super::{Repair, drain, isolation};
 use crate::{
     RegionInfo, RuleRole,
     rules::Overlap,
@@ -56,7 +56,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) 
             .or_else(|| checker.fill_slot())
             .or_else(|| checker.give_up_learner());
     }
-    space::check(view, region, fit)
+    drain::check(view, region, fit)
         .or_else(|| isolation::check(view, region, fit))
         .or_else(|| checker.fill_slot())
 }
@@ -83,7 +83,7 @@ struct Exchange {
 impl<'a> Checker<'a> {
     /// Removes a voter that is corrupt or that no slot needs, if a healthy quorum remains. In order of
     /// preference, that voter is lost, corrupt, on an offline store, on a disconnected store, lagging,
-    /// short of space, poorly isolated, or on the fullest store.
+    /// short of space or slow, poorly isolated, or on the fullest store.
     fn remove_voter(&self) -> Option<Repair> {
         let Checker { view, region, fit } = *self;
         let health = &view.health;
@@ -100,7 +100,7 @@ impl<'a> Checker<'a> {
                 health.is_offline(peer),
                 health.liveness(store) != Liveness::Serving,
                 !health.is_healthy(region, peer),
-                health.is_short_of_space(store),
+                health.must_drain(store),
             ];
             ((!mutant!("removals_ignore_health")).then_some(faults), isolation, view.fill(store, 0))
         };

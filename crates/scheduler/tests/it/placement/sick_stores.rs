@@ -7,7 +7,7 @@ use scheduler::{
     testing::{self, Decision},
 };
 use types::{
-    DiskLevel, HealthReport, KeyRange, Region, RegionEpoch, RegionId, StoreId,
+    DiskLevel, HealthReport, KeyRange, PeerRole, Region, RegionEpoch, RegionId, StoreId,
     health::network::Latency,
 };
 
@@ -25,7 +25,6 @@ pub(super) fn cluster(stores: u64, regions: &[&str]) -> Harness {
     for id in 1..=stores {
         cluster.put_store(id).unwrap();
         cluster.set_disk(id, 100_000, 90_000);
-        cluster.set_latency(id, 2);
         cluster.stats(id).health.network = Some(Latency::from_millis(0, 0));
     }
 
@@ -49,13 +48,18 @@ fn three_stores() -> Harness {
     cluster(3, &["1* 2 3", "1 2* 3", "1 2 3*"].repeat(4))
 }
 
+/// Creates four stores that hold nine replicas and three leaders each.
+fn four_stores() -> Harness {
+    cluster(4, &["1* 2 3", "2* 3 4", "3* 4 1", "4* 1 2"].repeat(3))
+}
+
 impl Harness {
     pub(super) fn stats(&mut self, store: u64) -> &mut StoreStats {
         &mut self.stores.get_mut(&store).unwrap().stats
     }
 
-    fn set_latency(&mut self, store: u64, ms: u64) {
-        self.stats(store).health.disk_latency = Duration::from_millis(ms);
+    fn set_slow(&mut self, store: u64, is_slow: bool) {
+        self.stats(store).health.is_disk_slow = is_slow;
     }
 
     pub(super) fn set_disk(&mut self, store: u64, capacity_mib: u64, available_mib: u64) {
@@ -70,8 +74,8 @@ impl Harness {
         self.store_heartbeat(store);
     }
 
-    /// Runs the cluster. Leaders execute all steps, and replica moves change the stores' free space.
-    /// Returns whether any step was sent.
+    /// Runs the cluster. Leaders execute all steps, evicted stores shed their leaders, and replica
+    /// moves change the stores' free space. Returns whether any step was sent.
     pub(super) fn pass(&mut self, seconds: u64) -> bool {
         let mut was_active = false;
         for _ in 0..seconds {
@@ -79,6 +83,7 @@ impl Harness {
             self.run_for(Duration::from_secs(1));
             was_active |= !self.steps.is_empty();
             self.execute_all_steps();
+            self.shed_leaders();
 
             for (id, replicas) in before {
                 let total = self.stats(id).available + replicas * REGION_BYTES;
@@ -86,6 +91,21 @@ impl Harness {
             }
         }
         was_active
+    }
+
+    /// Moves the leaders of automatically evicted stores to the voters with the fewest leaders.
+    fn shed_leaders(&mut self) {
+        for info in self.regions.clone().into_values() {
+            let faults = info.leader.map(|it| self.faults(it.store_id.0)).unwrap_or_default();
+            if !faults.contains(&Fault::Evicted) && !faults.contains(&Fault::Distant) {
+                continue;
+            }
+            let voters = info.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
+            let fit = voters.filter(|peer| !self.scheduler.is_evicted(peer.store_id));
+            if let Some(&leader) = fit.min_by_key(|peer| self.leaders(peer.store_id.0)) {
+                self.report(RegionInfo { leader: Some(leader), term: info.term + 1, ..info });
+            }
+        }
     }
 
     pub(super) fn replicas(&self, store: u64) -> u64 {
@@ -118,7 +138,7 @@ fn sick_store_loses_its_leaders_and_gets_them_back() {
         make_sick(&mut cluster.stats(2).health);
         cluster.pass(31);
         assert_eq!(cluster.faults(2), [fault, Fault::Evicted]);
-        assert!(cluster.leaders(2) == 0 || fault == Fault::StoreLink, "{fault:?}");
+        assert_eq!(cluster.leaders(2), 0, "{fault:?}");
         assert!(!cluster.pass(120), "{fault:?}");
 
         cluster.stats(2).health = healthy;
@@ -127,72 +147,37 @@ fn sick_store_loses_its_leaders_and_gets_them_back() {
         assert_eq!([1, 2, 3].map(|store| cluster.leaders(store)), [4; 3], "{fault:?}");
     };
 
-    check(Fault::DiskSlow, |health| health.disk_latency = Duration::from_millis(250));
-    check(Fault::DiskSlow, |health| health.is_throughput_low = true);
+    check(Fault::DiskSlow, |health| health.is_disk_slow = true);
     check(Fault::DiskHung, |health| health.fsync_age = Duration::from_secs(9));
     check(Fault::Backlogged, |health| health.is_backlogged = true);
     check(Fault::Backlogged, |health| health.engine_stall = Duration::from_secs(9));
     check(Fault::SchedulerLink, |health| health.is_forwarded = true);
     check(Fault::NetworkSlow, |health| health.network = Some(Latency::from_millis(400, 0)));
-    // These leaders have no quorum, so elections replace them instead of transfers.
     check(Fault::StoreLink, |health| health.unreachable_stores = vec![StoreId(1), StoreId(3)]);
 }
 
 #[test]
-fn spikes_and_shared_slowness_are_no_faults() {
+fn scheduler_judges_no_disk_and_ignores_spikes() {
     let mut cluster = three_stores();
-    for latencies in [[2, 900, 2], [2, 2, 2], [2, 900, 2], [2, 90, 2], [300, 900, 400]] {
-        for (store, ms) in (1..).zip(latencies) {
-            cluster.set_latency(store, ms);
-        }
+    cluster.stats(2).health.disk_latency = Duration::from_millis(900);
+    cluster.stats(2).health.disk_speed_percent = Some(10);
+    for is_backlogged in [true, false, true, false] {
+        cluster.stats(2).health.is_backlogged = is_backlogged;
         assert!(!cluster.pass(20));
         assert_eq!(cluster.faults(2), []);
     }
-    assert!(!cluster.pass(300));
-    assert_eq!(cluster.faults(2), []);
 }
 
 #[test]
-fn idle_stores_are_no_yardstick_for_saturated_ones() {
-    let mut cluster = cluster(7, &["1* 2 3", "1 2* 3", "1 2 3*"]);
-    for store in 1..=3 {
-        cluster.set_latency(store, 150);
-        cluster.stats(store).bytes_written = 100 * MIB;
-    }
-    cluster.pass(60);
-    assert_eq!(cluster.faults(2), []);
-
-    cluster.set_latency(2, 900);
-    cluster.pass(31);
-    assert_eq!(cluster.faults(2), [Fault::DiskSlow, Fault::Evicted]);
-}
-
-#[test]
-fn saturated_disk_is_not_slow_but_can_hang() {
+fn scheduler_transfers_leaders_only_for_a_manual_eviction() {
     let mut cluster = three_stores();
-    cluster.set_latency(2, 900);
-    cluster.stats(2).health.is_saturated = true;
-    assert!(!cluster.pass(60));
-    assert_eq!(cluster.faults(2), []);
+    cluster.set_slow(2, true);
+    cluster.run_for(Duration::from_secs(60));
+    assert!(cluster.scheduler.eviction(StoreId(2)).is_evicted && cluster.steps.is_empty());
 
-    cluster.stats(2).health.fsync_age = Duration::from_secs(9);
-    cluster.pass(31);
-    assert_eq!(cluster.faults(2), [Fault::DiskHung, Fault::Evicted]);
-}
-
-#[test]
-fn saturated_disk_is_slow_if_most_stores_flush_much_faster() {
-    for (stores, faults) in [(4, vec![]), (5, vec![Fault::DiskSlow, Fault::Evicted])] {
-        let mut cluster = cluster(stores, &["1* 3 4", "2* 3 4"]);
-        for store in 1..=stores {
-            let health = &mut cluster.stats(store).health;
-            health.is_saturated = store <= 2;
-            health.disk_speed = Some(if store <= 2 { 10 * MIB } else { 100 * MIB });
-        }
-        cluster.pass(60);
-        assert_eq!(cluster.faults(1), faults, "{stores} stores");
-        assert_eq!(cluster.leaders(1) == 0, !faults.is_empty(), "{stores} stores");
-    }
+    let _ = cluster.scheduler.evict_leaders(StoreId(2)).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.steps.len(), 4);
 }
 
 #[test]
@@ -218,7 +203,7 @@ fn distant_store_gets_replicas_but_no_leaders_and_blocks_no_eviction() {
     info.region.peers.pop();
     info.region.epoch.conf_ver += 1;
     cluster.report(info);
-    cluster.set_latency(1, 250);
+    cluster.set_slow(1, true);
     cluster.pass(60);
     assert_eq!((cluster.leaders(2), cluster.replicas(3)), (12, 12));
 }
@@ -250,22 +235,106 @@ fn leaders_return_after_a_restart_or_a_short_eviction() {
 }
 
 #[test]
-fn no_store_is_evicted_while_most_are_slow() {
-    let mut cluster = three_stores();
-    cluster.set_latency(1, 250);
+fn nothing_is_evicted_or_moved_while_most_stores_are_slow() {
+    let mut cluster = four_stores();
+    cluster.set_slow(1, true);
     cluster.pass(40);
-    cluster.set_latency(2, 250);
-    cluster.pass(80);
+    cluster.set_slow(2, true);
+    cluster.set_slow(3, true);
 
-    assert_eq!([1, 2].map(|store| cluster.faults(store)), [[]; 2]);
-    assert!(cluster.leaders(1) > 0 && cluster.leaders(2) > 0 && !cluster.pass(300));
+    assert!(!cluster.pass(900));
+    assert_eq!([1, 2, 3].map(|store| cluster.faults(store)), [[Fault::DiskSlow]; 3]);
+}
+
+#[test]
+fn slow_store_keeps_its_leaders_and_replicas_if_eviction_is_off() {
+    let mut cluster = four_stores();
+    let mut config = cluster.scheduler.schedule_config().clone();
+    config.enable_evict_slow_store = false;
+    cluster.scheduler.set_schedule_config(config);
+    cluster.set_slow(4, true);
+
+    assert!(!cluster.pass(900));
+    assert_eq!((cluster.faults(4), cluster.leaders(4)), (vec![Fault::DiskSlow], 3));
+    assert!(cluster.scheduler.eviction(StoreId(4)).is_off);
+}
+
+#[test]
+fn disk_that_stays_slow_loses_its_replicas_for_the_longest_probation() {
+    let mut cluster = four_stores();
+    cluster.set_slow(4, true);
+    assert!(!cluster.pass(500));
+    cluster.set_slow(4, false);
+    cluster.pass(10);
+    cluster.set_slow(4, true);
+    assert!(!cluster.pass(600), "the interruption restarts the wait");
+
+    cluster.pass(30);
+    assert_eq!(cluster.replicas(4), 0);
+
+    cluster.set_slow(4, false);
+    cluster.restart();
+    cluster.pass(1790);
+    assert_eq!((cluster.faults(4), cluster.replicas(4)), (vec![Fault::Evicted], 0));
+    cluster.pass(90);
+    assert!(cluster.replicas(4) >= 8);
+}
+
+#[test]
+fn distant_store_is_not_refilled_soon_either() {
+    let mut cluster = four_stores();
+    cluster.stats(4).health.network = Some(Latency::from_millis(300, 300));
+    cluster.set_slow(4, true);
+    cluster.pass(630);
+    cluster.set_slow(4, false);
+    cluster.pass(1700);
+    assert_eq!(cluster.replicas(4), 0);
+
+    cluster.pass(200);
+    assert!(cluster.faults(4) == [Fault::Distant] && cluster.replicas(4) >= 8);
+}
+
+#[test]
+fn slow_disk_keeps_its_replicas_and_its_short_probation_without_a_target() {
+    let check = |mut cluster: Harness| {
+        cluster.set_slow(3, true);
+        assert!(!cluster.pass(900));
+        assert!(cluster.scheduler.is_settled() && cluster.scheduler.rebalancing().is_none());
+
+        cluster.set_slow(3, false);
+        cluster.pass(50);
+        assert_eq!(cluster.faults(3), []);
+    };
+    check(three_stores());
+
+    let mut nearly_full = cluster(4, &["1* 2 3"]);
+    nearly_full.set_disk(4, 100_000, 19_000);
+    check(nearly_full);
+
+    let mut also_slow = cluster(4, &["1* 2 3"]);
+    also_slow.set_slow(4, true);
+    check(also_slow);
+}
+
+#[test]
+fn moves_off_slow_disks_start_with_two_slow_voters_and_report_their_progress() {
+    let mut cluster = cluster(5, &["1* 2 4", "2* 3 4", "3* 1 5", "1* 2 5", "3* 4 5"]);
+    let mut config = cluster.scheduler.schedule_config().clone();
+    config.replica_schedule_limit = 1;
+    cluster.scheduler.set_schedule_config(config);
+    cluster.set_slow(4, true);
+    cluster.set_slow(5, true);
+    cluster.run_for(Duration::from_secs(615));
+
+    assert_eq!(Vec::from_iter(cluster.steps.keys().copied()), [5]);
+    assert!(!cluster.scheduler.is_settled());
+    assert!(cluster.scheduler.rebalancing().unwrap().total.bytes_left >= REGION_BYTES);
 }
 
 #[test]
 fn loaded_stores_stay_targets_beside_an_idle_one() {
     let mut cluster = cluster(4, &["1* 2 3"]);
     for store in 1..=3 {
-        cluster.set_latency(store, 250);
         cluster.stats(store).health.engine_stall = Duration::from_secs(9);
     }
     cluster.pass(60);
@@ -294,7 +363,7 @@ fn store_that_is_slow_only_as_a_leader_is_retried_ever_more_rarely() {
     let mut evictions = 0;
     for _ in 0..180 {
         let had_leaders = cluster.leaders(2) > 0;
-        cluster.set_latency(2, if had_leaders { 250 } else { 2 });
+        cluster.set_slow(2, had_leaders);
         cluster.pass(10);
         evictions += u32::from(had_leaders && cluster.leaders(2) == 0);
     }
@@ -304,7 +373,7 @@ fn store_that_is_slow_only_as_a_leader_is_retried_ever_more_rarely() {
 #[test]
 fn evictions_survive_a_failover() {
     let mut cluster = three_stores();
-    cluster.set_latency(2, 250);
+    cluster.set_slow(2, true);
     let _ = cluster.scheduler.evict_leaders(StoreId(3)).unwrap();
     cluster.pass(40);
     assert_eq!(cluster.leaders(1), 12);
@@ -312,7 +381,7 @@ fn evictions_survive_a_failover() {
     cluster.restart();
     assert!(!cluster.pass(400));
 
-    cluster.set_latency(2, 2);
+    cluster.set_slow(2, false);
     assert!(cluster.scheduler.allow_leaders(StoreId(3)).value);
     cluster.pass(60);
     assert_eq!([1, 2, 3].map(|store| cluster.leaders(store)), [4; 3]);
@@ -357,12 +426,12 @@ fn unfit_store_leads_only_as_a_last_resort() {
 #[test]
 fn store_on_probation_receives_repairs_that_have_no_other_target() {
     let mut cluster = cluster(3, &["1* 2"]);
-    cluster.set_latency(3, 250);
+    cluster.set_slow(3, true);
     cluster.advance_time(0);
     cluster.advance_time(15);
     assert!(!cluster.pass(60));
 
-    cluster.set_latency(3, 2);
+    cluster.set_slow(3, false);
     cluster.pass(25);
     assert_eq!(cluster.faults(3), [Fault::Evicted]);
     assert_eq!(cluster.replicas(3), 1);
@@ -371,7 +440,7 @@ fn store_on_probation_receives_repairs_that_have_no_other_target() {
 #[test]
 fn sick_stores_receive_no_replicas() {
     let mut cluster = cluster(5, &["1* 2"]);
-    cluster.set_latency(3, 250);
+    cluster.set_slow(3, true);
     cluster.stats(4).health.is_backlogged = true;
     cluster.stats(5).health.disk = DiskLevel::Low;
     cluster.advance_time(0);
@@ -511,11 +580,27 @@ fn health_needs_recent_reports_of_progress() {
 
     for store in 1..=3 {
         cluster.stats(store).health.problems = Some(Vec::new());
-        cluster.set_latency(store, 700);
+        cluster.stats(store).health.disk_latency = Duration::from_millis(700);
     }
     cluster.stores.get_mut(&3).unwrap().is_disconnected = true;
     cluster.advance_time(18);
     assert_eq!(kinds(&cluster), [SlowDisk, SlowDisk, NoReport]);
+}
+
+#[test]
+fn slow_disk_explains_the_stalled_proposals_of_its_followers_only() {
+    use types::health::{Problem, ProblemKind::StalledProposals};
+
+    let mut cluster = cluster(3, &["1* 2 3"]);
+    for store in 1..=3 {
+        let problem = Problem::of(StalledProposals, [RegionId(1)].into_iter());
+        cluster.stats(store).health.problems = Some(Vec::from_iter(problem));
+        cluster.set_slow(store, store < 3);
+    }
+    cluster.advance_time(1);
+
+    let stores = cluster.scheduler.problems(cluster.clock()).into_iter().map(|(store, _)| store);
+    assert_eq!(Vec::from_iter(stores.flatten()), [StoreId(1), StoreId(3)]);
 }
 
 #[test]
