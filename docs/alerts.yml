@@ -64,6 +64,12 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has a much slower disk than other stores" }
+      - alert: TinykvStoreLimitsWrites
+        # Equal disks differ by less. A store drops its limit whenever its compactions catch up.
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_disk_speed_percent > 0) < 85 and max by (job, namespace, cluster, address, store) (max_over_time(tinykv_scheduler_store_limits_writes[2m])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} limits writes: its flushes and compactions run at {{ $value }}% of the other replicas' speed" }
       - alert: TinykvStoreBacklogged
         expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="backlogged"}) > 0
         for: 5m

@@ -30,6 +30,10 @@ ALERTS = {
     "ReplicasCorrupt": (5, f"{FAULT}corrupt 1 0"),
     "ReplicasRebuilt": (2, "tinykv_store_rebuilt_replicas_total 0+1 1"),
     "StoreSlow": (2, f"{FAULT}disk_slow 1 0"),
+    "StoreLimitsWrites": (
+        5,
+        "tinykv_scheduler_store_disk_speed_percent 60 95; tinykv_scheduler_store_limits_writes 1 1",
+    ),
     "StoreBacklogged": (5, f"{FAULT}backlogged 1 0"),
     "LinkBroken": (2, f"{FAULT}store_link 1 0"),
     "LeadersEvicted": (60, f"{FAULT}evicted 1 0"),

@@ -17,7 +17,8 @@ const NOTICEABLE_PERCENT: u64 = 85;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskSpeed {
-    /// The throughput as a percentage of that of the stores that replicate the same writes.
+    /// The speed of flushes and compactions, as a percentage of their speed on the stores that
+    /// replicate the same writes.
     pub disk_speed_percent: u64,
     /// Whether the store asks its writers to slow down.
     pub limits_writes: bool,
@@ -49,8 +50,10 @@ impl LimitingDisk {
     pub(crate) fn describe(&self) -> String {
         let store = self.store;
         match self.speed_percent.filter(|_| !self.is_slow || self.is_noticeably_slower()) {
-            Some(percent) => format!("store {store} limits writes, with {}", throughput(percent)),
-            None => format!("store {store} limits writes, with a slow disk"),
+            Some(percent) => {
+                format!("store {store} limits writes: its {}", relative_speed(percent))
+            }
+            None => format!("store {store} limits writes: its disk is slow"),
         }
     }
 
@@ -76,8 +79,8 @@ impl LimitingDisk {
 }
 
 /// Describes the relative speed of a disk.
-pub(crate) fn throughput(percent: u64) -> String {
-    format!("{percent}% of the other replicas' throughput")
+pub(crate) fn relative_speed(percent: u64) -> String {
+    format!("flushes and compactions run at {percent}% of the other replicas' speed")
 }
 
 /// Returns the remedy for every effect of a slow disk.

@@ -296,7 +296,8 @@ impl StoreFaults {
         let latency = Duration::from_millis(self.disk_latency_ms);
 
         let mut evidence = Vec::new();
-        evidence.extend(percent.filter(|&it| it < SLOW_THROUGHPUT_PERCENT).map(disks::throughput));
+        evidence
+            .extend(percent.filter(|&it| it < SLOW_THROUGHPUT_PERCENT).map(disks::relative_speed));
         if latency >= SLOW_FSYNC {
             evidence.push(format!("an fsync takes {}", format::duration(latency)));
         }

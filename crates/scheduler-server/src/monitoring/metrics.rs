@@ -231,21 +231,26 @@ impl ClusterMetrics {
             faults,
         )?;
 
-        let reports = stores.iter().filter_map(|info| Some((info, &info.stats.as_ref()?.health)));
-        let speeds = reports.clone().filter_map(|(info, report)| {
-            Some((store_labels(info), report.disk_speed_percent? as f64))
+        let reports = stores.iter().map(|info| (info, info.stats.as_ref().map(|it| &it.health)));
+        let speeds = reports.clone().map(|(info, report)| {
+            let percent = report.and_then(|report| report.disk_speed_percent);
+            (store_labels(info), percent.map_or(0.0, |percent| percent.max(1) as f64))
         });
         gauges(
             encoder,
             "tinykv_scheduler_store_disk_speed_percent",
-            "Disk throughput of each store, as a percentage of the other replicas' throughput",
+            "Flush and compaction speed of each store relative to the other replicas, or 0 if unknown",
             speeds,
         )?;
+
+        let limits = reports.map(|(info, report)| {
+            (store_labels(info), f64::from(report.is_some_and(|report| report.limits_writes)))
+        });
         gauges(
             encoder,
             "tinykv_scheduler_store_limits_writes",
             "1 if the store asked its writers to slow down at its last heartbeat, else 0",
-            reports.map(|(info, report)| (store_labels(info), f64::from(report.limits_writes))),
+            limits,
         )?;
 
         let heartbeat_ages = stores.iter().map(|info| {

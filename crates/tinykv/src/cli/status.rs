@@ -527,8 +527,11 @@ mod tests {
     #[test]
     fn every_effect_of_a_slow_disk_points_to_that_disk() {
         let status = overloaded_status(29, &["disk_slow", "backlogged", "evicted"]);
-        assert_eq!(status.problems[0], "store 3: slow disk: 29% of the other replicas' throughput");
-        assert!(status.problems[2].contains("store 3 limits writes, with 29%"));
+        assert_eq!(
+            status.problems[0],
+            "store 3: slow disk: flushes and compactions run at 29% of the other replicas' speed"
+        );
+        assert!(status.problems[2].contains("store 3 limits writes"));
 
         let text = status.to_text(Style::Plain);
         assert_eq!(text.matches("try  repair the").count(), 3, "{text}");
@@ -542,8 +545,8 @@ mod tests {
     fn overload_names_the_limiting_disk_and_blames_it_only_if_it_is_slower() {
         for (percent, remedy) in [(77, "check the disk of store 3"), (96, "add stores")] {
             let text = overloaded_status(percent, &[]).to_text(Style::Plain);
-            assert_eq!(text.matches(&format!("store 3 limits writes, with {percent}%")).count(), 1);
-            assert!(text.contains(remedy), "{text}");
+            assert_eq!(text.matches("store 3 limits writes").count(), 1, "{text}");
+            assert!(text.contains(&format!("at {percent}%")) && text.contains(remedy), "{text}");
         }
     }
 
