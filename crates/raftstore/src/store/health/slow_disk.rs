@@ -38,9 +38,7 @@ impl PeerDisk {
     fn speed_at(&self, load: Option<u64>) -> Option<u64> {
         let speed = self.speed?;
         match self.load.zip(load) {
-            Some((lighter, load))
-                if lighter < load && !mutant!("lighter_load_is_not_discounted") =>
-            {
+            Some((lighter, load)) if lighter < load => {
                 Some((speed as f64 * f64::midpoint(1.0, lighter as f64 / load as f64)) as u64)
             }
             _ => Some(speed),
@@ -117,9 +115,8 @@ impl SlowDisk {
         // A slower disk that keeps up does no harm, and snapshots can take most of a healthy disk.
         // Neither ends a verdict, or a slow disk would recover just by losing its load.
         let falls_behind = own.limit.is_some_and(|limit| Some(limit) < self.floor(own));
-        let is_measurable = !own.is_moving || mutant!("moving_disk_is_judged");
         (is_slower || mutant!("busy_disk_is_slow"))
-            && (self.is_slow || (falls_behind && is_measurable))
+            && (self.is_slow || (falls_behind && !own.is_moving))
     }
 
     fn has_slow_fsyncs(&self, own: &WriteRate, peer_latency: Duration) -> bool {
