@@ -198,7 +198,8 @@ impl Pacer {
         }
 
         let has_few_requests = state.requests.depth.is_unloaded(state.requests.in_flight + 1);
-        let pause_until = if state.may_pause(class) { state.queue(class).pause_until } else { now };
+        let may_pause = state.may_pause(class) || state.yields_to_writers(class);
+        let pause_until = if may_pause { state.queue(class).pause_until } else { now };
         let pause = pause_until.saturating_sub(now);
         state.statistics(class).paced += now - arrival + pause;
 
@@ -283,6 +284,12 @@ impl State {
             _ => self.backlogs == 0,
         }
     }
+
+    /// Returns whether an operation pauses for the compactions that writers depend on. Several
+    /// snapshots would otherwise leave one compaction thread only a quarter of the disk.
+    fn yields_to_writers(&self, class: Class) -> bool {
+        class == Class::Move && self.backlogs > 0
+    }
 }
 
 impl Queue {
@@ -342,6 +349,8 @@ impl Drop for Slots<'_> {
             let queue = state.queue(self.class);
             queue.pause_until =
                 now + queue.depth.avoid_stalls(self.count, latency).max(for_requests);
+        } else if is_slow && state.yields_to_writers(self.class) {
+            state.snapshots.pause_until = now + latency.min(WAIT_MAX) / 2;
         }
 
         let queue = state.queue(self.class);
@@ -412,6 +421,21 @@ mod tests {
 
         let requests = pacer.acquire(Class::Request, u64::MAX);
         assert_eq!((requests.count, pause()), (4, ms(70)));
+    }
+
+    #[test]
+    fn only_a_move_pauses_for_a_backlog() {
+        let ms = Duration::from_millis;
+        for (class, pause) in [(Class::Move, ms(5)), (Class::Repair, ms(0))] {
+            let clock = Arc::new(SimClock::new(Duration::ZERO));
+            let pacer = Pacer::new(clock.clone());
+            pacer.change_backlog(true);
+
+            let slots = pacer.acquire(class, 1);
+            clock.advance(ms(10));
+            drop(slots);
+            assert_eq!(pacer.state.lock().snapshots.pause_until.saturating_sub(ms(10)), pause);
+        }
     }
 
     #[test]

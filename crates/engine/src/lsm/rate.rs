@@ -48,7 +48,7 @@ const SMOOTHING_LAG_MAX: f64 = 0.4;
 
 /// While snapshots share the disk, the progress of compactions counts as this percentage. A long move
 /// raises the debt by the same factor, which must stay below the debt at which flushes wait.
-const MOVING_PERCENT: u64 = 190;
+const MOVING_PERCENT: u64 = 175;
 
 /// The work that the compactions of one column family owe.
 #[derive(Clone, Copy, Debug, Default)]

@@ -44,10 +44,14 @@ impl<A> Store<A> {
     pub(super) fn shed_leaders(&mut self) {
         let ticks = &mut self.shedding.avoiding_ticks;
         *ticks = if self.local_status.avoids_leaders { *ticks + 1 } else { 0 };
+
+        // The delay waits for the other stores to notice a common cause. A slow disk has none.
+        let has_settled =
+            *ticks > SETTLE_TICKS || (self.shedding.is_requested && self.slow_disk.is_slow());
         let store_impairment = Impairment {
             is_corrupt: false,
             disk_space: Reverse(self.disk_space),
-            avoids_leaders: *ticks > SETTLE_TICKS && !mutant!("sick_store_keeps_leaders"),
+            avoids_leaders: has_settled && !mutant!("sick_store_keeps_leaders"),
         };
 
         // A transfer ends or times out within one period, or else it is left running.
