@@ -66,9 +66,9 @@ pub struct ScheduleConfig {
     /// the heartbeat interval and the eight seconds over which stores measure round trips, so that a
     /// symptom of all stores is not taken for that of the first.
     pub sick_store_time: Duration,
-    /// How long an evicted store must report a slow disk without interruption before its replicas
-    /// move. Copying them loads the other stores, so this outlasts a disk snapshot or a short
-    /// throttling.
+    /// How long an evicted store must report a slow disk before its replicas move. A lapse that
+    /// is shorter than its probation does not restart this time. Moves load the other stores, so
+    /// this outlasts a disk snapshot or a short throttling.
     pub slow_store_drain_time: Duration,
     /// How long a store must be well before its first automatic eviction ends.
     pub eviction_probation: Duration,

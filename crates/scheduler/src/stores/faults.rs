@@ -5,7 +5,7 @@
 //! judges by itself whether its disk is slow, and that verdict is a fault at once. A network is slow
 //! only relative to those of the other stores. Nothing here is persisted.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use types::{HealthReport, RegionId, StoreId, marks::mutant};
 
@@ -103,8 +103,8 @@ impl Fault {
 /// The current symptoms of one store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Symptoms {
-    /// Since when every heartbeat has reported a slow disk.
-    slow_disk_since: Option<Duration>,
+    /// The first and the latest heartbeat of the current period with a slow disk.
+    slow_disk: Option<Range<Duration>>,
     hung_disk: Symptom,
     backlog: Symptom,
     scheduler_link: Symptom,
@@ -163,11 +163,8 @@ impl<'a> Health<'a> {
         let running = unreachable.filter(|&other| self.liveness(other) == Liveness::Serving);
         let link = |other| old.store_links.get(&other).copied().unwrap_or_default();
 
-        let is_slow = report.is_disk_slow
-            || (mutant!("slow_periods_add_up") && old.slow_disk_since.is_some());
-
         Symptoms {
-            slow_disk_since: is_slow.then(|| old.slow_disk_since.unwrap_or(self.now)),
+            slow_disk: self.slow_period(known, report),
             hung_disk: old.hung_disk.observe(report.is_disk_hung(), self),
             backlog: old.backlog.observe(has_backlog(report), self),
             scheduler_link: old.scheduler_link.observe(report.is_forwarded, self),
@@ -175,6 +172,20 @@ impl<'a> Health<'a> {
             distance: old.distance.observe(is_far, self),
             store_links: running.map(|other| (other, link(other).observe(true, self))).collect(),
         }
+    }
+
+    /// Returns the store's period with a slow disk, after its heartbeat with `report`.
+    ///
+    /// Moves slow down the disks that the store compares itself with, so its verdict can lapse. Like
+    /// an eviction, the period therefore ends only after the probation.
+    fn slow_period(&self, known: &KnownStore, report: &HealthReport) -> Option<Range<Duration>> {
+        let period = known.symptoms.slow_disk.clone();
+        if report.is_disk_slow {
+            return Some(period.map_or(self.now, |period| period.start)..self.now);
+        }
+        let probation = self.evictions.automatic.get(&known.store.id).copied();
+        let probation = probation.unwrap_or(self.config.eviction_probation);
+        period.filter(|period| self.now <= period.end + probation || mutant!("slow_periods_add_up"))
     }
 
     /// Returns whether the store's last heartbeat reported a slow disk.
@@ -186,15 +197,13 @@ impl<'a> Health<'a> {
     ///
     /// The store must be evicted. Nothing therefore moves if eviction is off or most stores are sick.
     pub(crate) fn stays_slow(&self, id: StoreId) -> bool {
-        let is_overdue = |since| {
-            self.now >= since + self.config.slow_store_drain_time
+        let is_overdue = |period: &Range<Duration>| {
+            self.now >= period.start + self.config.slow_store_drain_time
                 || mutant!("slow_store_is_drained_at_once")
         };
         self.evictions.automatic.contains_key(&id)
-            && self
-                .store(id)
-                .and_then(|known| known.symptoms.slow_disk_since)
-                .is_some_and(is_overdue)
+            && self.is_disk_slow(id)
+            && self.store(id).and_then(|it| it.symptoms.slow_disk.as_ref()).is_some_and(is_overdue)
             && !mutant!("slow_store_keeps_its_replicas")
     }
 

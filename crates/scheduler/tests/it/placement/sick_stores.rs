@@ -265,10 +265,15 @@ fn disk_that_stays_slow_loses_its_replicas_for_the_longest_probation() {
     cluster.set_slow(4, true);
     assert!(!cluster.pass(500));
     cluster.set_slow(4, false);
-    cluster.pass(10);
+    cluster.pass(40);
     cluster.set_slow(4, true);
-    assert!(!cluster.pass(600), "the interruption restarts the wait");
+    cluster.pass(590);
+    cluster.set_slow(4, false);
+    cluster.pass(60);
+    assert_eq!(cluster.replicas(4), 9, "a recovery restarts the wait, and a lapse pauses moves");
 
+    // The probation after a relapse is two minutes, so this lapse has restarted nothing.
+    cluster.set_slow(4, true);
     cluster.pass(30);
     assert_eq!(cluster.replicas(4), 0);
 
