@@ -43,6 +43,8 @@ const RUN_TIME: Duration = Duration::from_mins(90);
 #[derive(Clone, Copy, Debug, Default)]
 struct Disk {
     slow_since: Option<Duration>,
+    /// When the disk last became slow, other than during a probation.
+    first_slow_at: Duration,
     /// Whether the disk is beyond `low_space_ratio`, although it could hold all regions.
     is_low: bool,
     /// Whether the store has lost a replica for its slow disk, and is still on probation for that.
@@ -192,6 +194,9 @@ impl SlowDisks {
                 disk.recovered_at = now;
             } else if changes {
                 disk.slow_since = Some(now);
+                if disk.evicted_at.is_none_or(|at| at + 2 * HEARTBEAT_INTERVAL < now) {
+                    disk.first_slow_at = now;
+                }
             }
         }
     }
@@ -305,7 +310,9 @@ impl SlowDisks {
                 } else if operator.desc == "move-off-slow-store" {
                     count("slow_disk_moves");
                     self.disks.get_mut(&id).unwrap().was_drained = true;
-                    let is_due = self.is_slow_for(id, DRAIN_TIME) && self.scheduler.is_evicted(id);
+                    let is_due = disk.slow_since.is_some()
+                        && self.now().monotonic >= disk.first_slow_at + DRAIN_TIME
+                        && self.scheduler.is_evicted(id);
                     self.require(is_due, "only a disk that stays slow loses replicas", id)
                 } else {
                     Ok(())
@@ -325,7 +332,8 @@ impl SlowDisks {
                 && info.region.peer_on(*id).is_none()
         };
 
-        for &id in self.disks.keys().filter(|&&id| self.seems_slow(id)) {
+        for (&id, disk) in &self.disks {
+            let Some(slow_since) = disk.slow_since else { continue };
             if !self.scheduler.is_evicted(id) {
                 // A probation that has just ended may have completed the majority.
                 let is_steady = |disk: &Disk| {
@@ -334,17 +342,13 @@ impl SlowDisks {
                 };
                 let is_overdue = self.can_evict() && self.disks.values().all(is_steady);
                 self.require(!is_overdue, "a slow store is evicted", id)?;
-            } else if self.is_slow_for(id, DRAIN_TIME + REACTION_TIME) {
+            } else if now >= slow_since + DRAIN_TIME + REACTION_TIME {
                 let mut held = self.regions.values().filter(|it| it.region.peer_on(id).is_some());
                 let can_move = held.any(|info| self.disks.iter().any(|it| is_target(it, info)));
                 self.require(!can_move, "a disk that stays slow loses its replicas", id)?;
             }
         }
         Ok(())
-    }
-
-    fn is_slow_for(&self, id: StoreId, time: Duration) -> bool {
-        self.disks[&id].slow_since.is_some_and(|since| self.now().monotonic >= since + time)
     }
 
     fn require(&self, holds: bool, property: &'static str, store: StoreId) -> Verdict {
