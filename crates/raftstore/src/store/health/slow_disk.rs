@@ -37,7 +37,10 @@ impl PeerDisk {
     /// that come with a load take up to half of a disk.
     fn speed_at(&self, load: Option<u64>) -> Option<u64> {
         let speed = self.speed?;
-        match self.load.zip(load) {
+
+        // While this store catches up, it appends bytes that the peer has appended earlier.
+        let peer_load = self.load.map(|load| load.max(self.shared_bytes));
+        match peer_load.zip(load) {
             Some((lighter, load)) if lighter < load => {
                 Some((speed as f64 * f64::midpoint(1.0, lighter as f64 / load as f64)) as u64)
             }
@@ -195,9 +198,12 @@ mod tests {
 
     #[test]
     fn heavier_load_or_snapshots_explain_a_lower_speed() {
-        let light = [PeerDisk { load: Some(20), ..peer(100, 1000, 0) }; 2];
+        let light = [PeerDisk { load: Some(20), ..peer(20, 1000, 0) }; 2];
         assert!(!is_slow(rate(400, Some(1)), 0, &light));
         assert!(is_slow(rate(300, Some(1)), 0, &light));
+
+        let ahead = [PeerDisk { shared_bytes: 100, ..light[0] }; 2];
+        assert!(is_slow(rate(400, Some(1)), 0, &ahead), "catching up is no heavier load");
 
         let mut moving = rate(300, Some(1));
         moving.is_moving = true;
