@@ -107,7 +107,7 @@ pub enum Sickness {
     Full,
     /// Every fsync takes 250 ms to 3 s.
     SlowDisk,
-    /// The disk has less bandwidth than the writers need.
+    /// The clients saturate all disks, and this one becomes up to 100 times slower.
     ThrottledDisk,
     /// No fsync completes.
     HungDisk,
@@ -144,7 +144,7 @@ pub enum Scope {
     Zone,
     /// The leader of three scheduler members.
     SchedulerLeader,
-    /// So many stores that no region has a healthy majority.
+    /// So many stores that no region has a healthy majority. Only two stores get throttled disks.
     Majority,
     /// All stores and all scheduler members.
     All,

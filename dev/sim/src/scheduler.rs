@@ -475,7 +475,6 @@ where
         });
         let now = context.now();
         let files = context.disk.files_mut();
-        files.throttle(now, LOG_BYTES);
         let done = files.free_at(now) + files.latency();
         context.after(done - now, Input::Synced.into());
         Ok(())

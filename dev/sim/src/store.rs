@@ -13,6 +13,7 @@
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
 //! - `rules` sets placement rules, and checks that the cluster meets them.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
+//! - `saturation` checks the throughput of a cluster whose disks are its limit, and then become slow.
 //! - `status` computes the production health verdict, and checks it against the clients.
 //! - `last_copy` checks that no region loses its only intact replica.
 //! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
@@ -39,6 +40,7 @@ mod registration;
 mod required;
 mod rules;
 mod run;
+mod saturation;
 mod schedulers;
 mod serializable;
 mod sickness;
@@ -63,6 +65,8 @@ pub(crate) enum Action {
     Client(usize),
     /// A client's request times out.
     Timeout(usize, Token),
+    /// A client that saturates the disks retries its write.
+    Write(usize),
     /// The stores send their heartbeats.
     SendHeartbeats,
     /// The admin may make a random conf change.

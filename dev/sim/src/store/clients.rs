@@ -145,7 +145,7 @@ impl Clients {
             required_keys: BTreeMap::new(),
             required_since: 0,
             suspect: None,
-            is_quiet: false,
+            is_quiet: options.saturation.is_some(),
             is_stopped: false,
         }
     }

@@ -101,8 +101,6 @@ pub(super) struct Harness {
     pub(super) executes_operators: bool,
     /// Whether fault injection has ended.
     pub(super) faults_ended: bool,
-    /// Whether the lasting fault limits the bandwidth of a disk.
-    pub(super) has_throttled_disk: bool,
     /// Whether the next snapshot outlasts every timeout (`process/long_transfer.rs`).
     pub(super) is_next_transfer_long: bool,
     /// The time at which the last admin request was sent.
@@ -141,7 +139,6 @@ impl Harness {
             last_token: 0,
             executes_operators: options.executes_operators,
             faults_ended: false,
-            has_throttled_disk: false,
             is_next_transfer_long: false,
             last_admin_request: 0,
         }

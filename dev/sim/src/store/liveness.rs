@@ -14,6 +14,7 @@ use types::{Bytes, KeyRange, RegionId, StoreId};
 
 use super::{
     clients::{Access, Clients, Target},
+    options::Options,
     sickness::{LastingFault, SPACE_LIMITS, Service},
     txn::Txns,
     world::World,
@@ -33,21 +34,14 @@ pub(super) const LOG_BYTES_MAX: u64 = 64 << 10;
 /// The stores' limit for entries that wait for the applier.
 pub(super) const APPLY_BYTES_MAX: u64 = 16 << 10;
 
-/// The bound on a store's log files. Up to half of a log is garbage, and the clients write about
-/// 32 KiB while a truncation waits for the engine.
-const LOG_BOUND: u64 = 2 * LOG_BYTES_MAX + (32 << 10);
-
-/// The bound on all of a store's files. The live data takes less than 64 KiB, or up to 300 KiB in a
-/// run with a full disk. It may also exist in snapshots and in SSTs that await compaction.
-const DISK_BOUND: u64 = LOG_BOUND + (512 << 10);
+/// The bound on a store's files, apart from its log. The live data takes less than 64 KiB, or up to
+/// 300 KiB in a run with a full disk. It may also exist in snapshots and in SSTs that await compaction.
+const DATA_BOUND: u64 = 512 << 10;
 
 /// The space that a store must leave on a small disk, so that it can still vote and delete.
 const FREE_BYTES_MIN: u64 = 4 << 10;
 
-/// The bound on each queue. A store checks its limit before it adds a batch of entries.
-const QUEUE_BOUND: u64 = 3 * APPLY_BYTES_MAX;
-
-/// The number of writes that the cluster must serve. Their entries exceed [`LOG_BOUND`] by half.
+/// The number of writes that the cluster must serve. Their entries are twice as large as a log may be.
 const WRITES_MIN: u64 = 280;
 
 /// The interval between rounds once those writes are done.
@@ -118,10 +112,9 @@ impl Liveness {
         sick: Vec<MachineId>,
         mut rng: Rng,
     ) -> Liveness {
-        let writes = match (fault.scope, fault.kind) {
+        let writes = match fault.scope {
             _ if fault.is_drill => 0,
-            (Scope::Minority | Scope::Zone, _) => WRITES_MIN,
-            (_, Sickness::ThrottledDisk) => WRITES_MIN / 4,
+            Scope::Minority | Scope::Zone => WRITES_MIN,
             _ => 0,
         };
         let now = world.now();
@@ -317,28 +310,24 @@ impl Liveness {
         if self.is_down(machine) || (is_starting && self.sick.contains(&machine)) {
             return Ok(());
         }
-        let Some(store) = world.store(machine) else {
-            return Err(self.violation(world, "no store exits", &format!("m{machine} is down")));
-        };
+        if let Err(Violation { property, details, .. }) = check_log(world, machine) {
+            return Err(self.violation(world, property, &details));
+        }
 
         let disk = world.disk(machine);
-        let log_bytes = disk.files.used(Path::new("/store/raft"));
-        let capacity = disk.condition.capacity.map_or(DISK_BOUND, |bytes| bytes - FREE_BYTES_MIN);
-        for (property, bytes, bound) in [
-            ("the Raft log is bounded", log_bytes, LOG_BOUND),
-            ("no disk fills up", disk.used_bytes(), capacity),
-            ("the apply queue is bounded", store.unapplied_bytes(), QUEUE_BOUND),
-            ("the log queue is bounded", store.unsynced_bytes(), QUEUE_BOUND),
-        ] {
-            if bytes > bound {
-                let engine = disk.engine().statistics();
-                let details = format!(
-                    "m{machine} has {bytes} bytes, and the bound is {bound}; its log has \
-                     {log_bytes} bytes, and its engine has {} bytes with {:?}",
-                    engine.disk_bytes, engine.tables
-                );
-                return Err(self.violation(world, property, &details));
-            }
+        let bytes = disk.used_bytes();
+        let bound = match disk.condition.capacity {
+            Some(capacity) => capacity - FREE_BYTES_MIN,
+            None => LogBounds::of(&world.harness.options).files + DATA_BOUND,
+        };
+        if bytes > bound {
+            let engine = disk.engine().statistics();
+            let details = format!(
+                "m{machine} has {bytes} bytes, and the bound is {bound}; its engine has {} bytes \
+                 with {:?}",
+                engine.disk_bytes, engine.tables
+            );
+            return Err(self.violation(world, "no disk fills up", &details));
         }
         Ok(())
     }
@@ -484,4 +473,49 @@ impl Liveness {
             format!("{details}, after {seconds} s of {fault:?} on machines {sick:?}{stores}"),
         )
     }
+}
+
+/// The bounds on a store's Raft log and its queues, in bytes.
+struct LogBounds {
+    queue: u64,
+    entries: u64,
+    files: u64,
+}
+
+impl LogBounds {
+    fn of(options: &Options) -> LogBounds {
+        // A follower accepts an append until twice the applier's limit is unsynced. No append is larger
+        // than that limit.
+        let queue = 3 * options.store.apply_bytes_max as u64;
+
+        // A store compares its log with the limit once per tick, and may accept a full queue before that.
+        let entries = options.store.log_bytes_max + queue;
+
+        // The log rewrites entries only once half of it is garbage, and only between two fsyncs. The next
+        // fsync may add a full queue first. The open segment and the spare can both be empty.
+        let files = 2 * entries + queue + 2 * u64::from(options.segment_bytes);
+        LogBounds { queue, entries, files }
+    }
+}
+
+/// Checks that a store is running, and that its Raft log and its queues are within their bounds.
+pub(super) fn check_log(world: &World, machine: MachineId) -> Verdict {
+    let Some(store) = world.store(machine) else {
+        return Err(Violation::new("no store exits", format!("m{machine} is down")));
+    };
+
+    let LogBounds { queue, entries, files } = LogBounds::of(&world.harness.options);
+    let file_bytes = world.disk(machine).files.used(Path::new("/store/raft"));
+    for (property, bytes, bound) in [
+        ("the Raft log is bounded", store.log.statistics().live_bytes, entries),
+        ("the Raft log's files are bounded", file_bytes, files),
+        ("the apply queue is bounded", store.unapplied_bytes(), queue),
+        ("the log queue is bounded", store.unsynced_bytes(), queue),
+    ] {
+        if bytes > bound {
+            let details = format!("m{machine} has {bytes} bytes, and the bound is {bound}");
+            return Err(Violation::new(property, details));
+        }
+    }
+    Ok(())
 }

@@ -13,6 +13,7 @@ use types::StoreId;
 use super::{
     liveness::{APPLY_BYTES_MAX, LOG_BYTES_MAX},
     lsm::LsmOptions,
+    saturation::Plan,
     sickness::{LastingFault, Service},
     txn::{FeedWorkload, GcOptions, JobMix, OverloadOptions},
 };
@@ -107,6 +108,8 @@ pub(super) struct Options {
     pub(super) stage_bytes_min: u64,
     /// The size of a Raft log segment in bytes.
     pub(super) segment_bytes: u32,
+    /// The size of the Raft log's entry cache.
+    pub(super) log_cache_bytes: usize,
     /// The Raft log's `purge_bytes`, in segments.
     pub(super) purge_segments: u64,
     /// The maximum number of log maintenance steps per tick.
@@ -140,6 +143,8 @@ pub(super) struct Options {
     pub(super) overload: Option<OverloadOptions>,
     /// The lasting fault of a run in liveness mode.
     pub(super) sickness: Option<LastingFault>,
+    /// The regions and the disks of a run whose lasting fault is a throttled disk.
+    pub(super) saturation: Option<Plan>,
     /// The settings of the change feeds, if the run has any.
     pub(super) feed: Option<FeedWorkload>,
     /// Whether the clients run the serializable workloads.
@@ -221,6 +226,7 @@ impl Options {
             snapshots_max: 1 + index(rng, 4),
             stage_bytes_min: 0,
             segment_bytes: *pick(rng, &[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
+            log_cache_bytes: 16 << 10,
             purge_segments: 4,
             maintenance_steps: 1,
             flush_probability: 0.0,
@@ -237,6 +243,7 @@ impl Options {
             lock_bytes_max: 0,
             overload: None,
             sickness: None,
+            saturation: None,
             feed: None,
             has_serializable_txns: false,
             has_idle_periods: false,
@@ -434,11 +441,6 @@ impl Options {
         if fault.service() == Service::Slow || fault.kind == Sickness::SlowNetwork {
             self.store.core.max_message_bytes = 16 << 10;
             self.client_timeout = SECOND;
-        }
-        // A store reports the median latency of up to ten seconds, so a store with few samples
-        // notices a common slowdown first. A symptom must outlast that lead, as in production.
-        if fault.service() == Service::Slow && fault.scope == Scope::All {
-            self.schedule.sick_store_time = ScheduleConfig::default().sick_store_time;
         }
         if fault.is_harmless() {
             self.store.resolve_ticks = 10;

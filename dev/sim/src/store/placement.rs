@@ -20,7 +20,7 @@ use types::{Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, Region
 use self::round_trip::RoundTrip;
 use super::{
     Action,
-    clients::is_voter,
+    clients::{is_voter, name},
     machine::{Process, ProcessContext},
     members::CLUSTER,
     operators::{self, RPC_LATENCY_MAX},
@@ -64,38 +64,31 @@ impl Placement {
         }
     }
 
-    /// Bootstraps the cluster. Creates one region that covers the whole key space, with replicas on
-    /// the first stores, and registers the region and the stores with the scheduler.
+    /// Bootstraps the cluster. Creates the first regions, and registers them and the stores with the
+    /// scheduler.
     pub(super) fn bootstrap(&self, world: &mut World) {
-        let member =
-            |id: u64| Peer { id: PeerId(100 + id), store_id: StoreId(id), role: PeerRole::Voter };
-        let region = Region {
-            id: RegionId(100),
-            range: KeyRange::all(),
-            epoch: RegionEpoch::FIRST,
-            peers: (1..=self.options.replicas as u64).map(member).collect(),
-        };
-
-        for peer in &region.peers {
-            let machine = world
-                .harness
-                .machine_of(peer.store_id)
-                .expect("initial stores should have a machine");
-            let engine = &*world.disk(machine).engine();
-            let written = raftstore::store::bootstrap(engine, std::slice::from_ref(&region));
-            written.expect("bootstrapping an empty engine should succeed");
+        let regions = self.first_regions();
+        for (machine, &store) in world.harness.stores.iter().enumerate() {
+            let mut own = regions.clone();
+            own.retain(|region| region.peer_on(store).is_some());
+            if !own.is_empty() {
+                let written = raftstore::store::bootstrap(&*world.disk(machine).engine(), &own);
+                written.expect("bootstrapping an empty engine should succeed");
+            }
         }
 
         let mut core = Scheduler::new(CLUSTER.0, CLUSTER.1);
         let config = ClusterConfig { max_peer_count: self.options.replicas as u32 };
-        let leader = region.peers.first().copied();
         let initialise = || -> scheduler::Result<()> {
             let _ = core.alloc_id(RESERVED_IDS)?;
             for (machine, store) in world.harness.stores.iter().enumerate() {
                 let _ = core.join(join_request(*store, machine, None), config)?;
             }
-            let _ =
-                core.region_heartbeat(RegionInfo { region, leader, ..RegionInfo::default() })?;
+            for region in regions {
+                let leader = region.peers.first().copied();
+                let info = RegionInfo { region, leader, ..RegionInfo::default() };
+                let _ = core.region_heartbeat(info)?;
+            }
             Ok(())
         };
         initialise().expect("bootstrapping the scheduler should succeed");
@@ -108,6 +101,30 @@ impl Placement {
         for machine in world.harness.schedulers() {
             crate::scheduler::bootstrap(world.disk(machine).files(), &core, &members);
         }
+    }
+
+    /// Returns one region on the first stores, unless the run has a plan with one region per key.
+    fn first_regions(&self) -> Vec<Region> {
+        let layout: Vec<Vec<MachineId>> = match &self.options.saturation {
+            Some(plan) => plan.regions.iter().map(Vec::from).collect(),
+            None => vec![(0..self.options.replicas).collect()],
+        };
+        let bound = |index| if index % layout.len() == 0 { Bytes::new() } else { name(index) };
+
+        let region = |(index, machines): (usize, &Vec<MachineId>)| {
+            let id = 100 + 10 * index as u64;
+            let member = |&machine: &MachineId| {
+                let store = machine as u64 + 1;
+                Peer { id: PeerId(id + store), store_id: StoreId(store), role: PeerRole::Voter }
+            };
+            Region {
+                id: RegionId(id),
+                range: KeyRange::new(bound(index), bound(index + 1)),
+                epoch: RegionEpoch::FIRST,
+                peers: machines.iter().map(member).collect(),
+            }
+        };
+        layout.iter().enumerate().map(region).collect()
     }
 
     /// Returns true if `store` has sent a heartbeat within the down timeout.

@@ -13,7 +13,9 @@ mod pacing;
 mod reads;
 mod transport;
 mod txns;
+mod volume;
 mod work;
+mod writes;
 
 use std::{collections::VecDeque, path::Path, rc::Rc, sync::Arc, time::Duration};
 
@@ -32,7 +34,7 @@ use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
 use store_control::{Activity, Registration};
 use types::{ApiMode, ClusterId, FeatureLevel, StoreId};
 
-use self::{health::Health, pacing::Pacing};
+use self::{health::Health, pacing::Pacing, writes::Writes};
 use super::{
     command::{Kv, decode_value},
     harness::{Harness, Outcome},
@@ -49,6 +51,7 @@ use crate::{
 pub(super) use self::{
     event::{Envelope, Event},
     txns::FIRST_TOKEN,
+    volume::{Volume, VolumeSpeed},
 };
 
 /// Parameters for runs with input batching. `BATCH_WINDOW` is the mean time in microseconds for
@@ -118,10 +121,13 @@ pub(super) struct StoreProcess {
     /// `futures` holds the in-flight requests.
     pub(super) storage: Storage,
     admission: Rc<Admission>,
+    writes: Writes,
     activity: Activity,
     driver: Driver,
     futures: Tasks,
     keys: encryption::DirKeys,
+    /// The model of the disk, if its bandwidth is limited.
+    pub(super) volume: Option<Volume>,
 }
 
 impl StoreProcess {
@@ -208,6 +214,8 @@ impl StoreProcess {
             admission: Admission::new(harness.port.clone(), harness.options.overload),
             activity: Activity::default(),
             futures: Tasks::default(),
+            writes: Writes::default(),
+            volume: None,
         })
     }
 
@@ -311,6 +319,8 @@ impl StoreProcess {
             Event::Store(input) => self.input(*input, context),
             Event::LogSync(ticket) => self.on_log_synced(ticket, context),
             Event::EngineSync => self.sync_engine(context),
+            Event::DiskOperation => self.on_disk_operation(context),
+            Event::Write(write) => self.on_write(*write, context),
             Event::RangeJob => self.run_range_job(context),
             Event::Prefetch(prefetch) => self.run_prefetch(prefetch, context),
             Event::EngineStep => work::step_engine(context),
@@ -436,6 +446,7 @@ impl StoreProcess {
         for output in outputs {
             if let Output::Reply { token, .. } | Output::Read { token, .. } = output {
                 self.pacing.on_response(token, self.clock.monotonic());
+                self.writes.tickets.remove(&token);
             }
             match output {
                 // Views were published above, and log maintenance runs on every tick.
@@ -474,6 +485,9 @@ impl StoreProcess {
                 Output::Send(message) => self.send(Box::new(message), context),
                 Output::FetchEntries(fetch) => self.fetch_entries(fetch, context)?,
                 Output::SyncLog => self.sync_log(context)?,
+                Output::SyncEngine if let Some(volume) = &mut self.volume => {
+                    volume.sync_engine(context)
+                }
                 Output::SyncEngine => {
                     let flush = exponential(context.rng, context.harness.options.engine_sync);
                     let delay = disk_delay(context) + flush + context.disk.condition.engine_delay;
@@ -564,7 +578,7 @@ pub(super) fn open_files(
 
     let log_options = raft_log::Options {
         segment_bytes: options.segment_bytes,
-        cache_bytes: 16 << 10,
+        cache_bytes: options.log_cache_bytes,
         purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
         spares_max: 1,
         grow_bytes: 4 << 10,

@@ -200,12 +200,8 @@ impl StoreProcess {
         let newest = self.registration.incarnation();
         let is_new = self.registration.is_pending();
 
-        // The scheduler compares a loaded store only with similar ones. Only the bandwidth of a
-        // throttled disk gives the small writes of a simulation a scale: a KiB stands for a MiB.
-        let load = context.disk.files.take_load() << 10;
         let stats = StoreStats {
             store_id,
-            bytes_written: if context.harness.has_throttled_disk { load } else { 0 },
             capacity: 1 << 40,
             available: context.disk.free_space().map_or(1 << 39, |free| free * DISK_SCALE),
             health: self.health.monitor.report().clone(),

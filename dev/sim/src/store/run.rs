@@ -25,6 +25,7 @@ use super::{
     recovery::Recovery,
     registration::{Clones, Registrant},
     rules::Rules,
+    saturation::Saturation,
     sickness::SPACE_LIMITS,
     simulation::sample,
     status::Status,
@@ -76,6 +77,7 @@ pub(super) struct Cluster {
     clones: Clones,
     recovery: Recovery,
     liveness: Option<Liveness>,
+    saturation: Option<Saturation>,
     /// The time at which the clients paused, so that the regions hibernate before a lasting fault.
     idle_since: Option<Time>,
     idle_period: IdlePeriod,
@@ -151,7 +153,9 @@ impl Scenario for Cluster {
         let leader = options.election_max();
         let machine = options.down_after;
         let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
-        let chaos = if options.sickness.is_some() {
+        let chaos = if options.saturation.is_some() {
+            0
+        } else if options.sickness.is_some() {
             settings.chaos / LIVENESS_CHAOS_DIVISOR
         } else if options.lsm.is_some() {
             settings.chaos / LSM_SLOWDOWN
@@ -174,6 +178,7 @@ impl Scenario for Cluster {
             clones: Clones::default(),
             recovery: Recovery::default(),
             liveness: None,
+            saturation: None,
             idle_since: None,
             idle_period: IdlePeriod::new(root),
             lost_logs_rng: root.stream("lost logs"),
@@ -240,6 +245,9 @@ impl Scenario for Cluster {
         for (token, outcome) in self.world.harness.take_responses() {
             count_by("admin_requests_completed", u64::from(matches!(outcome, Outcome::Done(_))));
             self.clients.on_response(&mut self.world, token, &outcome);
+            if let Some(saturation) = &mut self.saturation {
+                saturation.on_response(&mut self.world, token, &outcome);
+            }
         }
         for (registrant, joined) in std::mem::take(&mut self.world.harness.join_responses) {
             self.on_registration_response(registrant, joined)?;
@@ -267,6 +275,11 @@ impl Scenario for Cluster {
             Action::Client(client) => self.clients.act(&mut self.world, client),
             Action::Timeout(client, token) => {
                 self.clients.on_timeout(&mut self.world, client, token);
+            }
+            Action::Write(writer) => {
+                if let Some(saturation) = &mut self.saturation {
+                    saturation.send(&mut self.world, writer);
+                }
             }
             Action::SendHeartbeats => {
                 self.placement.send_heartbeats(&mut self.world, &self.dead);
@@ -371,6 +384,8 @@ impl Cluster {
             Action::CheckPhase if self.phase == Phase::Sick => {
                 return self.world.schedule(CHECK_INTERVAL, action);
             }
+            // Such a run is long, and its scheduler has the production timeouts.
+            Action::SendHeartbeats if self.saturation.is_some() => SECOND,
             Action::SendHeartbeats | Action::CheckPhase | Action::ReplaceScheduler => {
                 CHECK_INTERVAL
             }

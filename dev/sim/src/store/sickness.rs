@@ -96,7 +96,14 @@ impl LastingFault {
         choices.extend(choices.clone().into_iter().filter(|&(_, scope)| scope == Scope::Minority));
         choices.retain(|&(kind, _)| settings.sickness.is_none_or(|chosen| chosen == kind));
         choices.retain(|&(_, scope)| settings.scope.is_none_or(|chosen| chosen == scope));
-        let (kind, scope) = *pick(rng, &choices);
+        let (mut kind, scope) = *pick(rng, &choices);
+
+        // A saturated cluster runs only its own workload.
+        let has_workload =
+            settings.has_feeds || settings.has_serializable_txns || settings.has_idle_periods;
+        if kind == Sickness::ThrottledDisk && has_workload {
+            kind = Sickness::SlowDisk;
+        }
 
         let strength = settings.drill.map_or(rng.f64(), |percent| f64::from(percent) / 100.0);
         let starts_idle = kind == Sickness::Deaf || rng.chance(0.3);
@@ -161,7 +168,7 @@ impl LastingFault {
     }
 
     /// Interpolates geometrically by the strength.
-    fn scale(self, mild: u64, severe: u64) -> u64 {
+    pub(super) fn scale(self, mild: u64, severe: u64) -> u64 {
         (mild as f64 * (severe as f64 / mild as f64).powf(self.strength)).round() as u64
     }
 }
@@ -173,7 +180,7 @@ impl Sickness {
         match self {
             Sickness::Down | Sickness::Isolated => &[Minority, Zone, SchedulerLeader, Majority],
             Sickness::Full | Sickness::SlowDisk => &[Minority, Zone, Majority, All],
-            Sickness::ThrottledDisk => &[Minority, Zone, All],
+            Sickness::ThrottledDisk => &[Minority, Majority, All],
             Sickness::HungDisk | Sickness::SlowNetwork => &[Minority, Zone, SchedulerLeader, All],
             Sickness::Corrupt => &[Minority, All],
             Sickness::BlackHole => &[All],
@@ -224,7 +231,6 @@ impl World {
         let others: Vec<_> = (0..self.harness.stores.len()).filter(|&it| it != machine).collect();
         let is_tolerated = fault.service() == Service::Full;
         let SpaceLimits { low_bytes: low, full_bytes: full } = SPACE_LIMITS;
-        self.harness.has_throttled_disk = fault.kind == Sickness::ThrottledDisk;
 
         let disk = self.disk_mut(machine);
         match fault.kind {
@@ -240,7 +246,7 @@ impl World {
             // A real store releases its reserve file to keep this much space for deletes.
             Sickness::Full => disk.set_free_space(fault.scale(low * 3 / 4, 2 * full)),
             Sickness::SlowDisk => disk.files.delay = fault.scale(250_000, 3 * SECOND),
-            Sickness::ThrottledDisk => disk.files.bandwidth = Some(fault.scale(16 << 10, 4 << 10)),
+            Sickness::ThrottledDisk => unreachable!("`saturation` injects this fault"),
             Sickness::HungDisk if is_tolerated => disk.files.stall(now + 1_000 * SECOND),
             Sickness::HungDisk => disk.files.stall(now + fault.duration()),
             Sickness::SlowEngine => {
@@ -274,12 +280,10 @@ impl World {
     /// Ends the lasting faults, and boots the machines that are down.
     pub(super) fn cure(&mut self) {
         self.network.heal();
-        self.harness.has_throttled_disk = false;
         for machine in 0..self.len() {
             let disk = self.disk_mut(machine);
             disk.condition = Condition::default();
             disk.files.delay = 0;
-            disk.files.bandwidth = None;
             disk.files.set_free_space(None);
 
             // I/O that is queued on a hung disk would not complete in time.

@@ -16,22 +16,41 @@ use crate::{
     swarm::{SECOND, Swarm},
 };
 
-/// The mutants that the liveness mode catches, each with the fault that exposes it.
-pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope)] = &[
-    ("log_limit_is_ignored", Sickness::Down, Scope::Minority),
-    ("full_follower_accepts_data", Sickness::Full, Scope::Minority),
-    ("apply_backlog_is_unbounded", Sickness::SlowEngine, Scope::Minority),
-    ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt, Scope::Minority),
-    ("sick_store_keeps_leaders", Sickness::CutScheduler, Scope::Minority),
-    ("leader_ignores_disk_stall", Sickness::HungDisk, Scope::Minority),
-    ("slow_network_is_ignored", Sickness::SlowNetwork, Scope::Minority),
-    ("distant_scheduler_keeps_leading", Sickness::SlowNetwork, Scope::SchedulerLeader),
-    ("health_ignores_evidence", Sickness::BlackHole, Scope::All),
-    ("deaf_leader_stays_hibernated", Sickness::Deaf, Scope::Minority),
-    ("heartbeat_waits_for_fsync", Sickness::SlowDisk, Scope::All),
-    ("busy_store_is_evicted", Sickness::ThrottledDisk, Scope::All),
-    ("election_timeout_is_fixed", Sickness::SlowDisk, Scope::All),
-    ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All),
+/// The mutants that the liveness mode catches, each with the fault that exposes it. Some need a
+/// drill at a certain strength. At the highest latencies, for example, Raft deposes a leader by itself.
+pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope, Option<u8>)] = &[
+    ("log_limit_is_ignored", Sickness::Down, Scope::Minority, None),
+    ("full_follower_accepts_data", Sickness::Full, Scope::Minority, None),
+    ("apply_backlog_is_unbounded", Sickness::SlowEngine, Scope::Minority, None),
+    ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt, Scope::Minority, None),
+    ("sick_store_keeps_leaders", Sickness::CutScheduler, Scope::Minority, None),
+    ("leader_ignores_disk_stall", Sickness::HungDisk, Scope::Minority, None),
+    ("slow_network_is_ignored", Sickness::SlowNetwork, Scope::Minority, Some(0)),
+    ("distant_scheduler_keeps_leading", Sickness::SlowNetwork, Scope::SchedulerLeader, Some(0)),
+    ("health_ignores_evidence", Sickness::BlackHole, Scope::All, None),
+    ("deaf_leader_stays_hibernated", Sickness::Deaf, Scope::Minority, None),
+    ("heartbeat_waits_for_fsync", Sickness::SlowDisk, Scope::All, None),
+    ("election_timeout_is_fixed", Sickness::SlowDisk, Scope::All, None),
+    ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All, None),
+    ("slow_disk_verdict_has_no_delay", Sickness::SlowDisk, Scope::All, None),
+    ("fsync_latency_is_not_compared", Sickness::SlowDisk, Scope::All, None),
+    ("busy_disk_is_slow", Sickness::ThrottledDisk, Scope::Minority, Some(25)),
+    ("saturated_disk_is_judged_by_latency", Sickness::ThrottledDisk, Scope::Minority, Some(3)),
+    ("idle_store_is_a_yardstick", Sickness::ThrottledDisk, Scope::Minority, Some(25)),
+    ("follower_is_not_paced", Sickness::ThrottledDisk, Scope::Majority, Some(45)),
+    ("pacing_has_no_floor", Sickness::ThrottledDisk, Scope::Minority, Some(25)),
+    ("quorum_member_falls_behind", Sickness::ThrottledDisk, Scope::Majority, Some(45)),
+    ("slow_follower_delays_all_regions", Sickness::ThrottledDisk, Scope::Minority, Some(25)),
+];
+
+/// The mutants that need more stores than a region has replicas.
+#[cfg(feature = "marks")]
+const MUTANTS_OF_FIVE_STORES: &[&str] = &[
+    "follower_is_not_paced",
+    "idle_store_is_a_yardstick",
+    "quorum_member_falls_behind",
+    "recovery_ignores_corruption",
+    "slow_follower_delays_all_regions",
 ];
 
 /// The share of the seeds in safety mode in which stores lose their Raft logs, or get their volumes
@@ -79,17 +98,16 @@ impl Simulation for Stores {
         let needs_lsm = engine::MUTANTS.iter().any(|mutant| mutant.0 == name);
         let engine = if needs_lsm { EngineKind::Lsm } else { EngineKind::Memory };
         let fault = LIVENESS_MUTANTS.iter().find(|mutant| mutant.0 == name);
-        let (sickness, scope) = fault.map(|&(_, sickness, scope)| (sickness, scope)).unzip();
+        let (sickness, scope) = fault.map(|&(_, sickness, scope, _)| (sickness, scope)).unzip();
         let mode = if sickness.is_some() { Mode::Liveness } else { Mode::Safety };
         Settings {
             mutant: Some(name),
             engine: Some(engine),
             mode: Some(mode),
-            machines: (name == "recovery_ignores_corruption").then_some(5),
+            machines: MUTANTS_OF_FIVE_STORES.contains(&name).then_some(5),
             sickness,
             scope,
-            // At the highest latencies, Raft deposes a leader by itself.
-            drill: (sickness == Some(Sickness::SlowNetwork)).then_some(0),
+            drill: fault.and_then(|&(.., strength)| strength),
             has_stale_leaders: name == "txn_lock_needs_no_lease",
             has_lost_logs: matches!(name, "reset_replica_votes" | "rollback_is_ignored"),
             ..Self::DEFAULT_SETTINGS
@@ -128,12 +146,17 @@ pub(super) fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Op
     let sizes: &[usize] = if fault.scope == Scope::Zone { &[3, 3, 5] } else { &[3, 3, 3, 4, 5] };
     let sampled = *pick(&mut root.stream("liveness stores"), sizes);
     let stores = settings.machines.unwrap_or(sampled).max(STORES_MIN);
-    let faults = if fault.is_drill { &[] } else { Cluster::FAULTS };
+    let is_saturated = fault.kind == Sickness::ThrottledDisk;
+    let is_drill = fault.is_drill || is_saturated;
+    let faults = if is_drill { &[] } else { Cluster::FAULTS };
     let swarm = Swarm::sample(root, Some(stores), faults);
     let mut options = Options::sample(root, &swarm, settings.engine);
     options.set_sickness(root, fault);
-    if fault.is_drill {
+    if is_drill {
         options.set_drill(&swarm);
+    }
+    if is_saturated {
+        options.set_saturation(root, stores, fault);
     }
     (swarm, options)
 }

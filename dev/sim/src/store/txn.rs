@@ -54,7 +54,7 @@ use txn::{KeyError, WaitFor, deadlock::Deadlocks};
 use types::{Bytes, KeyMode, RequestContext, StoreId, TimeStamp};
 
 pub(super) use self::{
-    admission::{Admission, OverloadOptions},
+    admission::{Admission, OverloadOptions, Ticket, client},
     feed::{FeedCall, FeedRecorder, FeedWorkload, serve_feed},
     gc::{GcOptions, record_seen, run_gc},
     history::SharedHistory,

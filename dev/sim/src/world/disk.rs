@@ -11,7 +11,6 @@ use encryption::DirKeys;
 use runtime::{Fs, Rng, sim::SimFs};
 
 use super::{keys::KeyFile, network::exponential, queue::Time};
-use crate::swarm::SECOND;
 
 /// The latency model of a disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,10 +56,6 @@ pub struct Files {
     is_faulty: bool,
     /// The additional latency of each operation.
     pub delay: Time,
-    /// The bytes per second of a throttled disk.
-    pub bandwidth: Option<u64>,
-    /// The decaying sum of the written bytes.
-    recent_bytes: u64,
     /// The machine's key file. It is stored elsewhere, so it survives the loss of the disk.
     pub key_file: KeyFile,
 }
@@ -79,8 +74,6 @@ impl Files {
             capacity,
             is_faulty,
             delay: 0,
-            bandwidth: None,
-            recent_bytes: 0,
             key_file: KeyFile::default(),
         }
     }
@@ -124,21 +117,6 @@ impl Files {
         let DiskOptions { latency_min, latency_mean, slow } = self.options;
         let latency = latency_min + exponential(&mut self.rng, latency_mean);
         self.delay + if self.rng.chance(slow) { latency * 50 } else { latency }
-    }
-
-    /// Makes later operations on a throttled disk wait for a write of `bytes`.
-    pub fn throttle(&mut self, now: Time, bytes: u64) {
-        self.recent_bytes += bytes;
-        if let Some(bandwidth) = self.bandwidth {
-            self.stalled_until = self.free_at(now) + bytes * SECOND / bandwidth;
-        }
-    }
-
-    /// Returns the bytes written between two calls, averaged over about eight calls.
-    pub fn take_load(&mut self) -> u64 {
-        let load = self.recent_bytes.div_ceil(8);
-        self.recent_bytes -= load;
-        load
     }
 
     /// Returns the time at which the disk can start an operation. This is `now` unless the disk is

@@ -13,6 +13,7 @@ use raftstore::{
     split_check::SplitJob,
     store::{Input, Request, RequestKind, Token},
 };
+use store_control::admission::Work;
 use types::{Bytes, Incarnation, PeerId, RegionId};
 
 use crate::{
@@ -59,6 +60,8 @@ pub(in crate::store) enum Event {
     /// fsync when it was requested. With `None`, the driver performs the fsync now.
     LogSync(Option<Ticket>),
     EngineSync,
+    /// A disk with limited bandwidth has finished an operation.
+    DiskOperation,
     /// The on-disk engine may run one step of its background work.
     EngineStep,
     Apply,
@@ -75,6 +78,8 @@ pub(in crate::store) enum Event {
         term: u64,
     },
     Request(Box<Request>),
+    /// A raw write that must pass admission control.
+    Write(Box<(Request, Work)>),
     /// A reader thread has taken its engine snapshot and now checks the lease.
     LeaseRead(Box<Request>, ReadStamp, Arc<dyn Snapshot>),
     CheckSplit(SplitJob),
@@ -144,6 +149,8 @@ impl Traced for Event {
             Event::Pace => (21, 0),
             Event::Prefetch(_) => (22, 0),
             Event::SnapshotPart => (23, 0),
+            Event::DiskOperation => (24, 0),
+            Event::Write(write) => (25, write.0.token.0),
             Event::Feed(call) => (20, call.regions() as u64),
         };
         mix(detail << 5 | kind)

@@ -2,22 +2,17 @@
 
 use std::time::Duration;
 
-use engine::WriteRate;
 use raftstore::store::{DiskSpace, Input};
 use store_control::{Change, Condition, HealthMonitor, Sample};
 
 use super::{ProcessContext, StepResult, StoreProcess, disk_delay};
 use crate::{
     counts::{count, count_by},
-    runner::Sickness,
     store::sickness::SPACE_LIMITS,
 };
 
 /// The interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The bytes per second of a disk that is not throttled.
-const FULL_BANDWIDTH: u64 = 1 << 20;
 
 /// The monitor, and what the store core has been told.
 pub(in crate::store) struct Health {
@@ -44,7 +39,9 @@ impl Health {
 impl StoreProcess {
     pub(super) fn check_health(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         self.check_space(context)?;
-        self.report_write_rate(context)?;
+        if let Some(volume) = &self.volume {
+            self.input(Input::WriteRate(volume.rate(context.now())), context)?;
+        }
 
         let now = Duration::from_micros(self.clock_reading);
         if now >= self.health.sampled_at + SAMPLE_INTERVAL {
@@ -68,21 +65,6 @@ impl StoreProcess {
             self.input(Input::AvoidLeaders(avoids_leaders), context)?;
         }
         Ok(())
-    }
-
-    /// Tells the store what its engine would measure. The simulated flushes are too small for that.
-    fn report_write_rate(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        let fault = context.harness.options.sickness;
-        if fault.is_none_or(|fault| fault.kind != Sickness::ThrottledDisk) {
-            return Ok(());
-        }
-
-        // The log and the engine each write every byte.
-        let bandwidth = context.disk.files.bandwidth;
-        let mut rate = WriteRate::default();
-        rate.limit = bandwidth.map(|bandwidth| bandwidth / 2);
-        rate.disk_speed = Some(bandwidth.unwrap_or(FULL_BANDWIDTH));
-        self.input(Input::WriteRate(rate), context)
     }
 
     /// Tells the store and the engine how much disk space is left.
@@ -112,7 +94,7 @@ impl StoreProcess {
         self.health.disk_probe = if finished.is_some() { new_probe() } else { in_flight };
         let is_engine_slow = context.disk.condition.engine_delay > 0 && self.is_applying;
 
-        Sample {
+        let mut sample = Sample {
             disk_space: self.health.disk_space,
             fsync_latency: finished.map(|(_, latency)| latency),
             fsync_age: in_flight.map_or(Duration::ZERO, |(start, _)| now.saturating_sub(start)),
@@ -120,6 +102,11 @@ impl StoreProcess {
             is_forwarded: context.disk.condition.relay_delay > 0,
             raftstore: self.store.health(),
             ..Sample::default()
+        };
+        if let Some(volume) = &mut self.volume {
+            (sample.fsync_latency, sample.fsync_age) = volume.sample_fsyncs(context.now());
+            sample.is_engine_stalled = volume.room() == 0;
         }
+        sample
     }
 }

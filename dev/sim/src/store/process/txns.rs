@@ -20,6 +20,7 @@ impl StoreProcess {
     /// Polls the woken futures and forwards the resulting `storage` requests to the store.
     pub(in crate::store) fn poll(&mut self, context: &mut ProcessContext<'_>) {
         self.futures.run();
+        self.forward_writes(context);
         for input in self.driver.inputs() {
             let delay = read_delay(context);
             context.after(delay, Event::Store(Box::new(input)).into());

@@ -12,7 +12,7 @@ use raftstore::{
 use types::RegionId;
 
 use super::{
-    Event, OrViolates, ProcessContext, StepResult, StoreProcess, check_engine, disk_delay,
+    Event, OrViolates, ProcessContext, StepResult, StoreProcess, Volume, check_engine, disk_delay,
     exponential,
 };
 use crate::{
@@ -30,7 +30,7 @@ const READ_LATENCY: u64 = 2_000;
 /// The I/O budget of one step of log maintenance.
 const MAINTENANCE_BYTES: u64 = 16 << 10;
 
-/// The interval at which work that waits for disk space is retried, in microseconds.
+/// The interval at which work that waits for disk space or for a flush is retried, in microseconds.
 const SPACE_RETRY: u64 = 200_000;
 
 impl StoreProcess {
@@ -40,19 +40,18 @@ impl StoreProcess {
             return Ok(());
         }
         self.is_syncing_log = true;
-        let is_throttled = context.disk.files.bandwidth.is_some();
-        if is_throttled {
-            let now = context.now();
-            context.disk.files.throttle(now, self.unsynced_bytes());
+        if let Some(volume) = &mut self.volume {
+            // The disk must not write the entries that arrive in the meantime.
+            let bytes = self.log.unsynced_bytes();
+            let ticket = self.log_writer.sync().or_violates("log fsync succeeds")?;
+            volume.sync_log(ticket, bytes, context);
+            return Ok(());
         }
 
         // Sometimes fsync right away, because data may become durable long before the completion is
-        // reported. A throttled disk must not write the entries that arrive in between.
-        let early_ticket = if is_throttled || context.rng.chance(0.5) {
-            Some(self.write_log(context)?)
-        } else {
-            None
-        };
+        // reported.
+        let early_ticket =
+            if context.rng.chance(0.5) { Some(self.write_log(context)?) } else { None };
         let delay = disk_delay(context);
         context.after(delay, Event::LogSync(early_ticket).into());
         Ok(())
@@ -63,6 +62,9 @@ impl StoreProcess {
         early_ticket: Option<Ticket>,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
+        if let Some(volume) = &mut self.volume {
+            volume.on_log_synced(context.now());
+        }
         let mut ticket = match early_ticket {
             Some(ticket) => ticket,
             None => self.write_log(context)?,
@@ -196,7 +198,8 @@ impl StoreProcess {
     }
 
     pub(super) fn apply(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        if context.disk.is_engine_waiting_for_space() {
+        let room = self.volume.as_ref().map(Volume::room);
+        if room == Some(0) || context.disk.is_engine_waiting_for_space() {
             context.after(SPACE_RETRY, Event::Apply.into());
             return Ok(());
         }
@@ -205,11 +208,13 @@ impl StoreProcess {
         if context.disk.condition.engine_delay > 0 {
             count = count.min(SLOW_BATCH_TASKS);
         }
+        if room.is_some_and(|room| entry_bytes(self.tasks.range(..count)) > room) {
+            count = 1;
+        }
         let tasks: Vec<_> = self.tasks.drain(..count).collect();
-
-        // The engine writes the entries a second time, and delays the log's fsyncs with that.
-        let now = context.now();
-        context.disk.files.throttle(now, entry_bytes(&tasks));
+        if let Some(volume) = &mut self.volume {
+            volume.on_applied(entry_bytes(&tasks), context);
+        }
 
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
         check_engine(context)?;

@@ -38,6 +38,7 @@ use crate::{
         process::Event,
         recovery::Recovery,
         rules::Rules,
+        saturation::{self, Saturation},
         sickness::{Condition, LastingFault, Service, ZONES},
     },
     swarm::SECOND,
@@ -203,6 +204,13 @@ impl Cluster {
     /// Injects the lasting fault. Does nothing while replicas are moving.
     fn try_enter_sick_phase(&mut self, fault: LastingFault) {
         let now = self.world.now();
+        if let Some(plan) = self.options.saturation.clone() {
+            self.saturation = Some(Saturation::start(&mut self.world, plan, self.rng.fork()));
+            self.phase = Phase::Sick;
+            self.deadline = now + saturation::DURATION + SICK_TIMEOUT;
+            return;
+        }
+
         self.clients.is_quiet = fault.starts_idle;
         if fault.starts_idle && now < *self.idle_since.get_or_insert(now) + HIBERNATION_TIME {
             return;
@@ -441,6 +449,12 @@ impl Cluster {
                 if let Some(liveness) = &mut self.liveness
                     && liveness.step(&mut self.world, &mut self.clients, &mut self.txns)?
                 {
+                    self.leave_sick_phase()?;
+                }
+                if let Some(saturation) = &mut self.saturation
+                    && saturation.step(&mut self.world)?
+                {
+                    self.saturation = None;
                     self.leave_sick_phase()?;
                 }
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use client::txn::{Command, TxnResponse, command::Reply};
-use raftstore::store::WriteLimits;
+use raftstore::{PeerView, shell::Views, store::WriteLimits};
 use runtime::{
     Rng,
     wait::{self, Wait},
@@ -22,7 +22,7 @@ use storage::Storage;
 use store_control::admission::{
     Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Rejection, Work,
 };
-use types::{Bytes, RequestContext, TimeStamp, marks::mutant};
+use types::{Bytes, RegionId, RequestContext, TimeStamp, marks::mutant};
 
 use super::{TxnPort, port};
 use crate::{counts::count, rng::pick};
@@ -61,7 +61,7 @@ pub(in crate::store) struct Admission {
 }
 
 /// The permission to run a write. Dropping it admits the next one.
-struct Ticket(Rc<Admission>, Option<Grant>);
+pub(in crate::store) struct Ticket(Rc<Admission>, Option<Grant>);
 
 impl Admission {
     pub(in crate::store) fn new(port: TxnPort, options: Option<OverloadOptions>) -> Rc<Admission> {
@@ -112,7 +112,7 @@ impl Admission {
             work.bytes = MUTATION_BYTES * prewrite.mutations.len() as u64;
         }
 
-        self.controller.borrow_mut().observe(&mut work);
+        self.observe(&mut work);
         if work.kind == Kind::Background {
             count("admission_delayed_rollbacks");
             if mutant!("admission_skips_rollback_record") {
@@ -120,17 +120,18 @@ impl Admission {
             }
         }
 
-        let view = storage.raft().views().find(context.region_id);
+        let views = storage.raft().views();
+        let view = views.find(context.region_id);
         if let Some(leader) = view.filter(|view| !view.is_leader()).and_then(|view| view.leader) {
             self.controller.borrow_mut().check_redirect(self.now(), &work, leader.id)?;
             return handler.await;
         }
 
-        let mut ticket = Some(match (self.wait(work).await, key) {
+        let mut ticket = Some(match (self.admit_write(views, work).await, key) {
             (Err(Rejection::Fail), Some(key))
                 if storage.may_have_written(&context, key, start_ts).await? =>
             {
-                self.wait(Work { kind: Kind::Finishing, ..work }).await?
+                self.admit_write(views, Work { kind: Kind::Finishing, ..work }).await?
             }
             (result, _) => result?,
         });
@@ -145,13 +146,33 @@ impl Admission {
         .await
     }
 
-    async fn wait(self: &Rc<Self>, work: Work) -> Result<Ticket, Rejection> {
-        if let Some(grant) = self.controller.borrow_mut().try_admit(Lane::Write, &work) {
+    /// See [`Controller::observe`].
+    pub(in crate::store) fn observe(&self, work: &mut Work) {
+        self.controller.borrow_mut().observe(work);
+    }
+
+    /// Waits until a write may start. A write that reaches the paced follower waits for it first.
+    pub(in crate::store) async fn admit_write(
+        self: &Rc<Self>,
+        views: &Views,
+        work: Work,
+    ) -> Result<Ticket, Rejection> {
+        let paced_store = self.controller.borrow().paced_store();
+        let is_paced =
+            |view: &PeerView| paced_store.is_some_and(|it| view.region.peer_on(it).is_some());
+        if views.inspect(RegionId(work.region), is_paced) == Some(true) {
+            drop(self.wait(Lane::Follower, work).await?);
+        }
+        self.wait(Lane::Write, work).await
+    }
+
+    async fn wait(self: &Rc<Self>, lane: Lane, work: Work) -> Result<Ticket, Rejection> {
+        if let Some(grant) = self.controller.borrow_mut().try_admit(lane, &work) {
             return Ok(Ticket(Rc::clone(self), Some(grant)));
         }
 
         let (sender, receiver) = port::oneshot();
-        let queued = self.controller.borrow_mut().enqueue(self.now(), Lane::Write, work, sender);
+        let queued = self.controller.borrow_mut().enqueue(self.now(), lane, work, sender);
         if let Err((sender, rejection)) = queued {
             sender.send(Err(rejection));
         }
@@ -168,9 +189,11 @@ impl Admission {
     }
 
     fn dispatch(self: &Rc<Self>) {
-        let next = || self.controller.borrow_mut().next(self.now(), Lane::Write);
-        while let Some((sender, grant)) = next() {
-            sender.send(grant.map(|grant| Ticket(Rc::clone(self), Some(grant))));
+        for lane in [Lane::Follower, Lane::Write] {
+            let next = || self.controller.borrow_mut().next(self.now(), lane);
+            while let Some((sender, grant)) = next() {
+                sender.send(grant.map(|grant| Ticket(Rc::clone(self), Some(grant))));
+            }
         }
     }
 
@@ -189,7 +212,7 @@ impl Drop for Ticket {
 }
 
 /// Returns the connection of a client. Clients share them, like the sessions of a TiDB server.
-pub(super) fn client(number: usize) -> Client {
+pub(in crate::store) fn client(number: usize) -> Client {
     Client::new(([10, 0, 0, 1], (number % 2) as u16).into(), None, "")
 }
 
