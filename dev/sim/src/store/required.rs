@@ -19,6 +19,7 @@ pub(super) const REQUIRED_OF_LIVENESS: &[Required] = &[Required {
         "liveness_rounds",
         "outages_reported",
         "replicas_rebuilt",
+        "saturations",
         "sick_stores",
     ],
 }];

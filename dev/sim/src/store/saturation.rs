@@ -16,7 +16,7 @@ use std::{fmt::Write as _, ops::Range, time::Duration};
 use raftstore::store::Token;
 use runtime::Rng;
 use scheduler::{Fault, StoreFilter};
-use types::health::{DISK_WINDOW, SLOW_DISK_DELAY};
+use types::health::{DISK_WINDOW, HUNG_WRITE, SLOW_DISK_DELAY, SLOW_RAFT_WRITE};
 
 pub(super) use self::{
     plan::Plan,
@@ -78,15 +78,23 @@ const CLIENT_TIMEOUT: Time = 10 * SECOND;
 /// two fsyncs behind background work.
 const UNQUEUED_LATENCY: Time = SECOND / 4;
 
+/// Up to this throughput, healthy disks pay off their debt, and their limits exceed their load.
+const UNSATURATED: f64 = 0.85;
+
 /// A disk with at most this slowdown counts as equal. It stays 15% above the threshold of the verdict.
 const EQUAL_SLOWDOWN: f64 = 1.0 / (1.15 * FLOOR);
 
 /// A disk with at least this slowdown must be reported. It is 30% below the threshold.
 const OBVIOUS_SLOWDOWN: f64 = 1.0 / (0.7 * FLOOR);
 
-/// Up to this slowdown, a disk writes the writes of all clients within half of `SLOW_RAFT_WRITE`. Beyond
-/// it, a leader may step down for its own fsyncs.
-const RESPONSIVE_SLOWDOWN: f64 = 0.4 * BANDWIDTH / (WRITERS as u64 * WRITE_BYTES * SCALE) as f64;
+/// The seconds that a healthy disk needs for one fsync with a write of each client.
+const LARGEST_FSYNC: f64 = (WRITERS as u64 * WRITE_BYTES * SCALE) as f64 / BANDWIDTH;
+
+/// Beyond this slowdown, a leader may step down for its own fsyncs. Background work can double them.
+const RESPONSIVE_SLOWDOWN: f64 = SLOW_RAFT_WRITE.as_secs_f64() / (2.0 * LARGEST_FSYNC);
+
+/// Beyond this slowdown, a disk may count as hung. A region whose quorum hangs loses its leader.
+const HUNG_SLOWDOWN: f64 = HUNG_WRITE.as_secs_f64() / (2.0 * LARGEST_FSYNC);
 
 /// The state of the phase with saturated disks.
 pub(super) struct Saturation {
@@ -191,7 +199,7 @@ impl Saturation {
 
         // All clients can end up in the queue of one leader, which has only its part of the throughput.
         let mut timeout = CLIENT_TIMEOUT;
-        if now > SLOW.start && started_at < SLOW.end {
+        if now > SLOW.start && started_at < RECOVERY.start + REACTION_TIME {
             let rate = self.baseline() * self.plan.expected_throughput() * WORST_MIN;
             timeout += ((WRITERS * self.plan.hot_stores) as f64 / rate * PERIOD as f64) as Time;
         }
@@ -280,7 +288,10 @@ impl Saturation {
             self.elections[(SLOW.end / PERIOD) as usize] - self.elections[(start / PERIOD) as usize]
         };
 
-        let Plan { slowdown, is_eviction_off, .. } = self.plan;
+        let Plan { slow_stores, slowdown, is_eviction_off, .. } = self.plan;
+        if slow_stores > 1 && slowdown > HUNG_SLOWDOWN {
+            return Ok(());
+        }
         if slowdown <= EQUAL_SLOWDOWN || (is_eviction_off && slowdown <= RESPONSIVE_SLOWDOWN) {
             let moves = since(SLOW.start);
             require(moves == 0, "leaders stay", || format!("{moves} leaders have moved"))?;
@@ -316,11 +327,13 @@ impl Saturation {
         Ok(())
     }
 
-    /// Checks that the writes to a region without the slow store wait for no queue. That requires a
-    /// cluster whose pace leaves the other disks half idle.
+    /// Checks that the writes to a region without the slow store wait for no queue. That requires a slow
+    /// follower that sets the pace throughout. Once it is suspended, the other disks are saturated again.
     fn check_other_regions(&self) -> Verdict {
         let Plan { slow_stores, slowdown, ref regions, .. } = self.plan;
-        if slow_stores > 1 || !self.plan.has_no_floor() || slowdown < OBVIOUS_SLOWDOWN {
+        let is_paced = slowdown < tree::AMPLIFICATION
+            && self.throughputs(STEADY).iter().all(|&throughput| throughput <= UNSATURATED);
+        if slow_stores > 1 || !is_paced {
             return Ok(());
         }
 

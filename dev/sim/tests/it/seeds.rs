@@ -94,6 +94,10 @@ fn store_simulation_is_deterministic() {
     assert_deterministic::<Stores>(6, Settings { engine: Some(EngineKind::Memory), ..SHORT });
     assert_deterministic::<Stores>(3, Settings { engine: Some(EngineKind::Lsm), ..SHORT });
     assert_deterministic::<Stores>(1, Settings { mode: Some(Mode::Liveness), ..SHORT });
+    assert_deterministic::<Stores>(
+        1,
+        Settings { sickness: Some(Sickness::ThrottledDisk), ..SHORT },
+    );
 }
 
 #[test]
@@ -131,7 +135,37 @@ fn cluster_serves_with_each_kind_of_sick_store() {
         let settings = Settings { sickness: Some(sickness), scope, ..Stores::DEFAULT_SETTINGS };
         let run = Stores::run(seed, settings);
         assert!(run.violation.is_none(), "seed {seed}, {sickness:?}: {:?}", run.violation);
-        assert!(run.counts["liveness_rounds"] > 1, "seed {seed} ran too few rounds");
+        if sickness == Sickness::ThrottledDisk {
+            assert!(
+                run.counts["admission_waits"] > 1_000,
+                "seed {seed} did not saturate the disks"
+            );
+        } else {
+            assert!(run.counts["liveness_rounds"] > 1, "seed {seed} ran too few rounds");
+        }
+    }
+}
+
+#[test]
+fn saturated_cluster_copes_with_slow_disks() {
+    // The strengths give slowdowns of 1.2, 3.5, 63, 7.9 and 5.
+    for (scope, strength, stores) in [
+        (Scope::Minority, 4, 3),
+        (Scope::Minority, 27, 4),
+        (Scope::Minority, 90, 3),
+        (Scope::Majority, 45, 5),
+        (Scope::All, 35, 3),
+    ] {
+        let settings = Settings {
+            machines: Some(stores),
+            sickness: Some(Sickness::ThrottledDisk),
+            scope: Some(scope),
+            drill: Some(strength),
+            ..Stores::DEFAULT_SETTINGS
+        };
+        let run = Stores::run(1, settings);
+        assert_eq!(run.violation, None, "{settings:?}");
+        assert_eq!(run.counts["saturations"], 1);
     }
 }
 
@@ -164,9 +198,17 @@ fn liveness_mode_catches_all_its_mutants() {
         "an outage is not healthy",
         "requests finish in time",
         "requests finish in time",
-        "equal stores keep leading",
         "requests finish in time",
         "scheduler keeps running",
+        "equal stores keep leading",
+        "equal stores keep leading",
+        "a repaired cluster is healthy",
+        "equal stores keep leading",
+        "a slow disk is reported",
+        "a slow disk costs little throughput",
+        "a slow disk costs little throughput",
+        "needed followers keep up",
+        "other regions are not delayed",
     ];
     assert_eq!(properties, expected.map(Some), "{results:#?}");
 }
