@@ -20,7 +20,7 @@ use types::{
 };
 
 use self::slow_disk::PeerDisk;
-use super::{Context, DiskSpace, Store, WriteLimits};
+use super::{Context, DiskSpace, Store, WriteLimits, write::rates::StoreState};
 use crate::{config::whole_ticks, message::StoreStatus, peer::Peer};
 
 /// The maximum number of corrupt regions that a store lists.
@@ -144,7 +144,8 @@ impl<A> Store<A> {
         let floor = self.slow_disk.floor(&self.rates.engine);
         let floor = floor.filter(|_| !self.shedding.is_eviction_off);
         let is_compared = self.slow_disk.is_slow() || !self.slow_disk.announced_latency().is_zero();
-        self.rates.tick(&self.cx, floor, is_compared);
+        let is_behind = self.local_status.is_applier_behind;
+        self.rates.tick(&self.cx, StoreState { floor, is_behind, is_compared });
     }
 
     pub(super) fn publish_status(&mut self) {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use engine::WriteRate;
-use types::{RegionId, StoreId, marks::mutant};
+use types::{RegionId, StoreId, health::SLOW_THROUGHPUT_PERCENT, marks::mutant};
 
 use crate::{
     message::StoreStatus,
@@ -33,6 +33,17 @@ pub struct WriteLimits {
     pub all: Option<u64>,
     /// A tighter limit, for only the regions that have a replica on this other store.
     pub follower: Option<(StoreId, u64)>,
+}
+
+/// What the rates depend on, besides the engine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreState {
+    /// The limit that the slowest acceptable disk would ask of all its leaders together.
+    pub(crate) floor: Option<u64>,
+    /// Whether the applier has a backlog.
+    pub(crate) is_behind: bool,
+    /// Whether the verdict on the disk needs the counts.
+    pub(crate) is_compared: bool,
 }
 
 /// The recently appended bytes that concern one other store.
@@ -125,16 +136,25 @@ impl WriteRates {
         new.disk_speed = settle(old.disk_speed, self.engine.disk_speed);
     }
 
-    /// Updates the rates. `floor` is the lowest limit that this store may ask of all its leaders
-    /// together. `is_compared` says whether the verdict on its disk needs the counts.
-    pub(crate) fn tick<A>(&mut self, cx: &Context<A>, floor: Option<u64>, is_compared: bool) {
+    /// Updates the rates.
+    pub(crate) fn tick<A>(&mut self, cx: &Context<A>, state: StoreState) {
+        let StoreState { floor, is_behind, is_compared } = state;
+
+        // An applier that works off a backlog fills the write buffer whatever the leaders send, so
+        // the engine's limit falls to nothing. A quorum that needs this store must not stop for that.
+        let speed = self.engine.disk_speed.filter(|_| is_behind).unwrap_or(0);
+        let while_behind = self.engine.capacity_at(scale(speed, SLOW_THROUGHPUT_PERCENT, 100));
+        let limit = self.engine.limit.map(|limit| limit.max(while_behind));
+
         let received = self.counts.values().map(|counts| counts.received);
         let heaviest = received.clone().max().unwrap_or(0).max(1);
         let total = received.sum();
-        self.share = self.engine.limit.map(|limit| scale(limit, heaviest, total));
+        self.share = limit.map(|limit| scale(limit, heaviest, total));
         self.floor = self.share.and(floor).map(|floor| scale(floor, heaviest, total));
         self.load = self.is_counting.then_some(total);
-        self.update_limits(cx);
+
+        // This store's own leaders wait for its applier, so they keep to the engine's limit.
+        self.update_limits(cx, self.engine.limit.map(|limit| scale(limit, heaviest, total)));
 
         let mut others = cx.links.reachable_statuses(&cx.config, cx.ticks);
         self.is_counting =
@@ -148,12 +168,12 @@ impl WriteRates {
         });
     }
 
-    fn update_limits<A>(&mut self, cx: &Context<A>) {
+    fn update_limits<A>(&mut self, cx: &Context<A>, own_share: Option<u64>) {
         // Only a leader runs GC, so the other stores need not slow down for its backlog.
         let is_gc_behind = self.gc_debt_percent > 100 && self.engine.is_busy;
         let capacity = self.engine.capacity.filter(|_| is_gc_behind);
         let for_gc = capacity.map(|capacity| scale(capacity, 100, self.gc_debt_percent));
-        let own = self.share.into_iter().chain(for_gc).min();
+        let own = own_share.into_iter().chain(for_gc).min();
 
         // A follower limits only the part of the writes that reaches it.
         let all_sent = self.counts.get(&cx.config.store_id).map_or(0, |counts| counts.sent);

@@ -172,3 +172,16 @@ fn follower_has_no_floor_if_the_quorum_needs_it_or_eviction_is_off() {
     }
     assert_eq!(cluster.nodes[&LEADER].store.health().write_limit, Some(1000));
 }
+
+#[test]
+fn needed_follower_with_a_backlog_asks_for_a_rate_that_it_can_follow() {
+    let mut cluster = cluster(1);
+    set_rate(&mut cluster, THIRD, Some(1), Some(10_000));
+    cluster.crash(SECOND);
+    cluster.stalled.insert(THIRD);
+    for _ in 0..25 {
+        overwrite(&mut cluster, 1);
+        ticks(&mut cluster, 1);
+    }
+    assert_eq!(cluster.nodes[&LEADER].store.health().write_limit, Some(6000));
+}
