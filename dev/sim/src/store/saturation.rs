@@ -87,15 +87,6 @@ const EQUAL_SLOWDOWN: f64 = 1.0 / (1.15 * FLOOR);
 /// A disk with at least this slowdown must be reported. It is 30% below the threshold.
 const OBVIOUS_SLOWDOWN: f64 = 1.0 / (0.7 * FLOOR);
 
-/// The seconds that a healthy disk needs for one fsync with a write of each client.
-const LARGEST_FSYNC: f64 = (WRITERS as u64 * WRITE_BYTES * SCALE) as f64 / BANDWIDTH;
-
-/// Beyond this slowdown, a leader may step down for its own fsyncs. Background work can double them.
-const RESPONSIVE_SLOWDOWN: f64 = SLOW_RAFT_WRITE.as_secs_f64() / (2.0 * LARGEST_FSYNC);
-
-/// Beyond this slowdown, a disk may count as hung. A region whose quorum hangs loses its leader.
-const HUNG_SLOWDOWN: f64 = HUNG_WRITE.as_secs_f64() / (2.0 * LARGEST_FSYNC);
-
 /// The state of the phase with saturated disks.
 pub(super) struct Saturation {
     plan: Plan,
@@ -289,10 +280,13 @@ impl Saturation {
         };
 
         let Plan { slow_stores, slowdown, is_eviction_off, .. } = self.plan;
-        if slow_stores > 1 && slowdown > HUNG_SLOWDOWN {
+        let longest_write = self.plan.longest_write();
+
+        // A region whose quorum hangs loses its leader, and a leader may step down for its own fsyncs.
+        if slow_stores > 1 && longest_write > HUNG_WRITE {
             return Ok(());
         }
-        if slowdown <= EQUAL_SLOWDOWN || (is_eviction_off && slowdown <= RESPONSIVE_SLOWDOWN) {
+        if slowdown <= EQUAL_SLOWDOWN || (is_eviction_off && longest_write < SLOW_RAFT_WRITE) {
             let moves = since(SLOW.start);
             require(moves == 0, "leaders stay", || format!("{moves} leaders have moved"))?;
         }

@@ -1,8 +1,10 @@
 //! Chooses the regions and the slow disks of a saturated cluster, and derives the expected throughput.
 
+use std::time::Duration;
+
 use runtime::Rng;
 
-use super::{SCALE, tree::AMPLIFICATION};
+use super::{SCALE, WRITE_BYTES, tree::AMPLIFICATION, writers::WRITERS};
 use crate::{
     rng::{Seed, pick},
     runner::Scope,
@@ -94,6 +96,14 @@ impl Plan {
     pub(super) fn expected_throughput(&self) -> f64 {
         let floor = if self.slow_stores > 1 || self.is_eviction_off { 0.0 } else { FLOOR };
         self.slowdown.recip().max(floor)
+    }
+
+    /// Returns how long an entry can wait for a slow disk. It waits for the fsync in flight and then for its
+    /// own, and each can have a write of every client.
+    pub(super) fn longest_write(&self) -> Duration {
+        let VolumeSpeed { bandwidth, latency, queue_delay } = self.slow_speed(0);
+        let transfer = WRITERS as u64 * WRITE_BYTES * SCALE * SECOND / bandwidth;
+        2 * Duration::from_micros(transfer + latency + queue_delay)
     }
 
     pub(super) fn healthy_speed(&self, machine: MachineId) -> VolumeSpeed {
