@@ -16,7 +16,7 @@ use std::{fmt::Write as _, ops::Range, time::Duration};
 use raftstore::store::Token;
 use runtime::Rng;
 use scheduler::{Fault, StoreFilter};
-use types::health::{DISK_WINDOW, HUNG_WRITE, SLOW_DISK_DELAY, SLOW_RAFT_WRITE};
+use types::health::{DISK_WINDOW, HUNG_WRITE, SLOW_DISK_DELAY, SLOW_RAFT_WRITE, STALL_THRESHOLD};
 
 pub(super) use self::{
     plan::Plan,
@@ -214,9 +214,12 @@ impl Saturation {
             let is_evicted = core.is_evicted(info.store.id);
             let details = || format!("m{machine} has the faults {:?}", info.faults);
 
+            // Hung is absolute, so the first of several equal disks to hang may be evicted.
+            let may_hang =
+                self.plan.is_slow(machine) && self.plan.longest_write() >= STALL_THRESHOLD;
             let is_equal = are_all_equal || !self.plan.is_slow(machine);
             require(
-                !is_equal || !(is_reported || is_evicted),
+                !is_equal || !(is_reported || (is_evicted && !may_hang)),
                 "equal stores keep leading",
                 details,
             )?;
