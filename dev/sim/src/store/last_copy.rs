@@ -87,7 +87,19 @@ impl World {
         let mut intact = RangeSet::default();
         for (machine, store, process) in self.stores() {
             let corrupt = self.disk(machine).engine().corrupt_ranges();
-            for region in process.store.regions().filter(|it| !overlaps(&corrupt, &it.range)) {
+
+            // A restarted replica halts before a split if one part is corrupt. It still holds the others.
+            let own: Vec<&Region> = process.store.regions().collect();
+            let is_unsplit = |part: &&Region| {
+                let holds = |parent: &&Region| {
+                    parent.epoch.version < part.epoch.version
+                        && parent.range.intersect(&part.range) == part.range
+                };
+                part.peer_on(store).is_some() && own.iter().any(holds)
+            };
+            let held = own.iter().copied().chain(all.iter().copied().filter(is_unsplit));
+
+            for region in held.filter(|it| !overlaps(&corrupt, &it.range)) {
                 let mut newer =
                     all.iter().filter(|it| it.id == region.id && it.epoch > region.epoch);
                 if newer.all(|it| it.peer_on(store).is_some()) {
