@@ -169,6 +169,15 @@ fn saturated_cluster_copes_with_slow_disks() {
     }
 }
 
+/// In this seed, a slow follower returns from a long suspension, and half of its peers are idle.
+#[test]
+fn suspended_follower_returns_with_its_floor() {
+    let run =
+        Stores::run(1777, Settings { mode: Some(Mode::Liveness), ..Stores::DEFAULT_SETTINGS });
+    assert_eq!(run.violation, None);
+    assert_eq!(run.counts["saturations"], 1);
+}
+
 /// In these seeds, a store that has just started notices the slowdown before the others. In the
 /// last one, an fsync takes almost three seconds.
 #[test]

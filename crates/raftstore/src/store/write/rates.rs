@@ -70,6 +70,8 @@ pub(crate) struct WriteRates {
     counts: BTreeMap<StoreId, Counts>,
     /// Whether any store is limited or slow. The bytes are only counted then.
     is_counting: bool,
+    /// Whether any bytes were counted since the last tick.
+    has_appended: bool,
     share: Option<u64>,
     floor: Option<u64>,
     /// See [`StoreStatus::write_load`].
@@ -88,6 +90,7 @@ impl WriteRates {
         }
         let Some(peer) = cx.peers.get(&region_id) else { return };
 
+        self.has_appended = true;
         let leader = peer.node.role().leader;
         for member in &peer.region.peers {
             let counts = self.counts.entry(member.store_id).or_default();
@@ -159,9 +162,13 @@ impl WriteRates {
         let mut others = cx.links.reachable_statuses(&cx.config, cx.ticks);
         self.is_counting =
             is_compared || self.share.is_some() || others.any(|(_, it)| it.write_share.is_some());
+
+        // A suspended store appends nothing, but must remember its peers to have a floor on its return.
+        let has_appended = std::mem::take(&mut self.has_appended);
         self.counts.retain(|_, counts| {
             let Counts { shared, received, sent, needed } = counts;
-            for bytes in [shared, received, sent, needed] {
+            for bytes in [received, sent, needed].into_iter().chain(has_appended.then_some(shared))
+            {
                 *bytes -= bytes.div_ceil(DECAY_DIVISOR);
             }
             *counts != Counts::default()
