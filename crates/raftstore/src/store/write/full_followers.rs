@@ -8,7 +8,7 @@
 //! changes can therefore commit in a cluster whose stores are all nearly full.
 //!
 //! A suspended follower also misses the deletes that would free its space. It therefore gets a
-//! snapshot once the region has shrunk.
+//! snapshot once the region has shrunk. A backlogged follower that asks for a snapshot gets it.
 
 use std::collections::BTreeMap;
 
@@ -101,12 +101,17 @@ impl FullFollowers {
         for follower in peer.node.peers().collect::<Vec<_>>() {
             let Some(member) = peer.find(follower.id) else { continue };
             let capacity = cx.links.capacity(member.store_id);
-            let is_suspended = writes.exceed(capacity, &follower)
+            let status = cx.links.status(member.store_id);
+            let is_low = status.is_some_and(|it| it.disk_space < DiskSpace::Sufficient);
+
+            // A reset or corrupt follower cannot apply its log, so only a snapshot ends its backlog.
+            let is_freed_by_snapshot = follower.needs_snapshot && !is_low;
+            let is_suspended = !is_freed_by_snapshot
+                && writes.exceed(capacity, &follower)
                 && is_dispensable(&cx.config, &cx.log, &cx.links, peer, &follower, capacity);
             peer.node.suspend_replication(follower.id, is_suspended);
 
-            let status = cx.links.status(member.store_id);
-            if is_suspended && status.is_some_and(|it| it.disk_space < DiskSpace::Sufficient) {
+            if is_suspended && is_low {
                 low_on_space.push(follower.id);
             }
         }

@@ -33,6 +33,25 @@ fn stalled_follower_uses_bounded_memory_and_disk_also_during_replay() {
 }
 
 #[test]
+fn reset_replica_is_repaired_although_its_log_is_full() {
+    for_each_seed(|seed| {
+        let mut cluster = cluster(seed);
+        cluster.stalled.insert(THIRD);
+        overwrite(&mut cluster, 80);
+        assert!(cluster.nodes[&THIRD].store.health().is_backlogged);
+
+        cluster.crash(THIRD);
+        assert_eq!(cluster.recover_log(THIRD), KEYS.len());
+        cluster.start(THIRD);
+        cluster.stalled.clear();
+
+        converge(&mut cluster);
+        ticks(&mut cluster, 10);
+        assert!(!cluster.nodes[&THIRD].store.health().is_backlogged);
+    });
+}
+
+#[test]
 fn log_is_bounded_while_the_engine_cannot_sync() {
     let mut cluster = cluster(1);
     cluster.engine_sync_paused.insert(THIRD);
