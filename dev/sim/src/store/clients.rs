@@ -117,6 +117,8 @@ pub(super) struct Clients {
     required_since: Time,
     /// The operation that the canary repeats.
     pub(super) suspect: Option<Target>,
+    /// Whether the canary has been told of a leader, and has not tried that leader yet.
+    is_canary_redirected: bool,
     /// Whether the clients send only required operations, and those only to the presumed leader. A
     /// request to a follower would wake a hibernated region, and so hide the loss of its leader.
     pub(super) is_quiet: bool,
@@ -145,6 +147,7 @@ impl Clients {
             required_keys: BTreeMap::new(),
             required_since: 0,
             suspect: None,
+            is_canary_redirected: false,
             is_quiet: options.saturation.is_some(),
             is_stopped: false,
         }
@@ -217,6 +220,9 @@ impl Clients {
         }
         if self.clients[client_index].in_flight.is_some() {
             return;
+        }
+        if client_index == CANARY {
+            self.is_canary_redirected = false;
         }
 
         let Some(target) = self.pick_target(client_index).filter(|it| it.key < self.names.len())
@@ -470,6 +476,18 @@ impl Clients {
         }
     }
 
+    /// Ends the canary's outage if the leader that it has yet to try has changed its region. Such a
+    /// leader would also have applied a delete, and a real client follows a redirect at once.
+    fn on_regions_changed(&self, world: &mut World, regions: &[Region]) {
+        if let Some(suspect) = self.suspect
+            && suspect.access == Access::Delete
+            && self.is_canary_redirected
+            && regions.iter().any(|region| region.range.contains(&self.names[suspect.key]))
+        {
+            world.harness.health.on_success(&suspect);
+        }
+    }
+
     /// Returns whether `error` gives a newer region for the request's key.
     fn is_rerouted(&self, pending: &Pending, error: &RegionError) -> bool {
         let RegionError::EpochNotMatch { regions } = error else { return false };
@@ -481,6 +499,9 @@ impl Clients {
 
     /// Handles a response.
     pub(super) fn on_response(&mut self, world: &mut World, token: Token, outcome: &Outcome) {
+        if let Outcome::Done(regions) = outcome {
+            self.on_regions_changed(world, regions);
+        }
         let Some(pending) = self.pending.remove(&token) else { return };
         let end = self.next_time();
         let client_index = pending.client_index;
@@ -507,6 +528,12 @@ impl Clients {
 
         if client.in_flight == Some(token) {
             client.in_flight = None;
+            if client_index == CANARY {
+                self.is_canary_redirected = matches!(
+                    outcome,
+                    Outcome::Error(RegionError::NotLeader { leader: Some(_), .. })
+                );
+            }
             if let PendingOp::Read { end, .. } = pending.op
                 && let Some(scan) = &mut client.scan
             {
