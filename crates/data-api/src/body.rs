@@ -3,311 +3,264 @@
 //! Parsing is strict, because an ignored misspelling could turn a conditional write into an
 //! unconditional one. `Content-Type` is ignored, because curl labels every body as form data.
 
-use std::{fmt, marker::PhantomData, time::Duration};
+mod fields;
+mod json;
+
+use std::time::Duration;
 
 use client::Direction;
-use serde::{
-    Deserialize, Deserializer,
-    de::{self, DeserializeOwned, value::MapAccessDeserializer},
-};
-use types::{Bytes, KeyRange, key, limits};
+use types::{KeyRange, TimeStamp, limits};
 
+use self::{
+    fields::{
+        AddBody, AddOp, CasBody, ComparisonBody, CountBody, DeleteRangeBody, DeleteRangeOp, OpBody,
+        PutOp, RangeOp, ScanBody, ScanOp, SetTtlBody, SetTtlOp, TxnBody,
+    },
+    json::{Decimal, Object, parse},
+};
 use crate::{
-    encoding::Encoding,
+    cas::Cas,
+    cursor::Cursor,
+    delete_range::DeleteRange,
+    encoding::{Encoding, Format},
     error::{self, Result},
+    operation::Operation,
     request::parse_query,
     scan::Scan,
-    txn::{Comparison, Op, Relation, Txn},
+    txn::{Comparison, Op, Operand, Txn},
 };
 
 /// The page size of a scan without a `limit`.
 const SCAN_LIMIT_DEFAULT: f64 = 100.0;
 
-/// A compare-and-swap. `None` stands for a key that does not exist.
-#[derive(Debug)]
-pub(crate) struct Cas {
-    pub(crate) key: Bytes,
-    pub(crate) expected: Option<Bytes>,
-    pub(crate) value: Option<Bytes>,
-    pub(crate) ttl: Option<Duration>,
-    pub(crate) encoding: Encoding,
-}
-
 /// Parses the body of a scan. An empty body scans all keys.
-pub(crate) fn scan(body: &[u8]) -> Result<Scan> {
+pub(crate) fn scan(body: &[u8]) -> Result<Operation> {
     to_scan(parse(if body.is_empty() { b"{}" } else { body })?)
 }
 
 /// Parses a scan whose fields are query parameters.
-pub(crate) fn scan_in_query(query: &str) -> Result<Scan> {
+pub(crate) fn scan_in_query(query: &str) -> Result<Operation> {
     let mut fields: ScanBody = parse_query(query)?;
     // A cursor is base64, so a space in it is a `+` that the caller has not escaped.
     fields.cursor = fields.cursor.map(|cursor| cursor.replace(' ', "+"));
     to_scan(fields)
 }
 
-fn to_scan(fields: ScanBody) -> Result<Scan> {
-    let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding } = fields;
-    let limit = count("limit", limit, limits::HTTP_SCAN_PAIRS_MAX)?;
+fn to_scan(fields: ScanBody) -> Result<Operation> {
+    let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, at, versions, encoding } =
+        fields;
+    let first_page = to_page(ScanOp { prefix, start, end, limit, reverse, keys_only }, encoding)?;
+    let cursor = cursor.map(Cursor::decode).transpose()?;
+    let at = match at {
+        Some(Decimal(at)) => read_ts(&at)?,
+        None => cursor.as_ref().and_then(|cursor| cursor.snapshot),
+    };
+
+    let scan = Scan { after: cursor.map(|cursor| cursor.after), ..first_page };
+    Ok(Operation::Scan { scan, at, format: Format { encoding, has_versions: versions } })
+}
+
+fn to_page(fields: ScanOp, encoding: Encoding) -> Result<Scan> {
+    let ScanOp { prefix, start, end, limit, reverse, keys_only } = fields;
     Ok(Scan {
-        range: to_range(encoding, prefix, start, end)?,
-        after: cursor.map(|cursor| Encoding::Base64.bound("cursor", cursor)).transpose()?,
-        limit,
+        range: to_range(RangeOp { prefix, start, end }, encoding)?,
+        after: None,
+        limit: positive("limit", limit.unwrap_or(SCAN_LIMIT_DEFAULT), limits::HTTP_SCAN_PAIRS_MAX)?,
         direction: if reverse { Direction::Reverse } else { Direction::Forward },
         keys_only,
-        encoding,
     })
 }
 
 /// Returns the keys from `start` to `end` that have `prefix`.
-fn to_range(encoding: Encoding, prefix: String, start: String, end: String) -> Result<KeyRange> {
+fn to_range(RangeOp { prefix, start, end }: RangeOp, encoding: Encoding) -> Result<KeyRange> {
     let prefix = encoding.bound("prefix", prefix)?;
     let range = KeyRange::new(encoding.bound("start", start)?, encoding.bound("end", end)?);
-    Ok(range.intersect(&KeyRange::new(prefix.clone(), key::prefix_end(&prefix))))
+    Ok(range.intersect(&KeyRange::prefix(prefix)))
 }
 
-pub(crate) fn cas(body: &[u8]) -> Result<Cas> {
-    let CasBody { key, expected, value, ttl, encoding } = parse(body)?;
-    let ttl = ttl.map(|ttl| count("ttl", ttl, u32::MAX as usize)).transpose()?;
-    Ok(Cas {
+/// Parses the body of a count. An empty body counts all keys.
+pub(crate) fn count(body: &[u8]) -> Result<Operation> {
+    to_count(parse(if body.is_empty() { b"{}" } else { body })?)
+}
+
+/// Parses a count whose fields are query parameters.
+pub(crate) fn count_in_query(query: &str) -> Result<Operation> {
+    to_count(parse_query(query)?)
+}
+
+fn to_count(CountBody { prefix, start, end, at, encoding }: CountBody) -> Result<Operation> {
+    let range = to_range(RangeOp { prefix, start, end }, encoding)?;
+    let at = at.map(|Decimal(at)| read_ts(&at)).transpose()?.flatten();
+    Ok(Operation::Count { range, at })
+}
+
+pub(crate) fn cas(body: &[u8]) -> Result<Operation> {
+    let CasBody { key, expected, version, value, ttl, encoding } = parse(body)?;
+    Ok(Operation::Cas(Cas {
         key: encoding.key(key)?,
-        expected: encoding.optional_value(expected)?,
+        expected: to_operand("expected", expected, version, encoding)?,
         value: encoding.optional_value(value)?,
-        ttl: ttl.map(|seconds| Duration::from_secs(seconds as u64)),
+        ttl: to_ttl(ttl)?,
         encoding,
-    })
+    }))
 }
 
-pub(crate) fn txn(body: &[u8]) -> Result<Txn> {
-    let TxnBody { compare, success, failure, encoding } = parse(body)?;
+pub(crate) fn add(body: &[u8]) -> Result<Operation> {
+    let AddBody { key, delta, ttl, encoding } = parse(body)?;
+    Ok(Operation::Write(to_add(AddOp { key, delta, ttl }, encoding)?, encoding))
+}
 
-    let comparison = |Object(fields)| to_comparison(fields, encoding);
-    let op = |Object(op)| match op {
-        OpBody { get: Some(Object(get)), put: None, delete: None } => {
-            Ok(Op::Get(encoding.key(get.key)?))
-        }
-        OpBody { get: None, put: Some(Object(put)), delete: None } => {
-            Ok(Op::Put(encoding.key(put.key)?, encoding.value(put.value)?))
-        }
-        OpBody { get: None, put: None, delete: Some(Object(delete)) } => {
-            Ok(Op::Delete(encoding.key(delete.key)?))
-        }
-        _ => Err(error::invalid("an operation needs exactly one of get, put and delete")),
+fn to_add(AddOp { key, delta, ttl }: AddOp, encoding: Encoding) -> Result<Op> {
+    let delta = match delta {
+        None => 1,
+        Some(Decimal(text)) => decimal(&text).ok_or_else(|| {
+            error::invalid(format!("delta must be a signed 64-bit integer, got {text:?}"))
+        })?,
     };
+    Ok(Op::Add { key: encoding.key(key)?, delta, ttl: to_ttl(ttl)? })
+}
 
-    Ok(Txn {
+pub(crate) fn set_ttl(body: &[u8]) -> Result<Operation> {
+    let SetTtlBody { key, ttl, encoding } = parse(body)?;
+    Ok(Operation::Write(Op::SetTtl { key: encoding.key(key)?, ttl: to_ttl(ttl)? }, encoding))
+}
+
+pub(crate) fn delete_range(body: &[u8]) -> Result<Operation> {
+    let DeleteRangeBody { prefix, start, end, all, limit, encoding } = parse(body)?;
+    let range = to_deleted_range(DeleteRangeOp { prefix, start, end, all }, encoding)?;
+    let limit = limit.map(|n| positive("limit", n, limits::HTTP_DELETE_KEYS_MAX)).transpose()?;
+    Ok(Operation::Write(Op::DeleteRange(DeleteRange { range, limit }), encoding))
+}
+
+fn to_deleted_range(fields: DeleteRangeOp, encoding: Encoding) -> Result<KeyRange> {
+    let DeleteRangeOp { prefix, start, end, all } = fields;
+    let range = to_range(RangeOp { prefix, start, end }, encoding)?;
+    if range == KeyRange::all() && !all {
+        return Err(error::invalid("cannot delete a range without a prefix or bounds")
+            .with_cause("An unset variable could otherwise delete all keys.")
+            .with_remedy(r#"give a prefix; to delete all keys, add "all": true"#));
+    }
+    if range.is_empty() {
+        return Err(error::invalid("cannot delete a range that can hold no key")
+            .with_remedy("make start less than end, and keep both within the prefix"));
+    }
+    Ok(range)
+}
+
+pub(crate) fn txn(body: &[u8]) -> Result<Operation> {
+    let TxnBody { compare, success, failure, versions, encoding } = parse(body)?;
+    let comparison = |Object(fields)| to_comparison(fields, encoding);
+    let op = |Object(fields)| to_op(fields, encoding);
+
+    Ok(Operation::Txn(Txn {
         compare: compare.0.into_iter().map(comparison).collect::<Result<_>>()?,
         success: success.0.into_iter().map(op).collect::<Result<_>>()?,
         failure: failure.0.into_iter().map(op).collect::<Result<_>>()?,
-        encoding,
-    })
+        format: Format { encoding, has_versions: versions },
+    }))
 }
 
-fn to_comparison(fields: ComparisonBody, encoding: Encoding) -> Result<Comparison> {
-    let ComparisonBody { key, op, value, prefix, start, end, digest } = fields;
-    let has_bounds = prefix.is_some() || start.is_some() || end.is_some();
-
-    match (key, value, digest) {
-        (Some(key), Some(value), None) if !has_bounds => Ok(Comparison::Value {
-            key: encoding.key(key)?,
-            relation: op.unwrap_or_default(),
-            value: encoding.optional_value(value)?,
+fn to_op(fields: OpBody, encoding: Encoding) -> Result<Op> {
+    let OpBody { get, put, delete, add, set_ttl, scan, count, delete_range } = fields;
+    let ops = [
+        get.map(|Object(get)| Ok(Op::Get(encoding.key(get.key)?))),
+        put.map(|Object(PutOp { key, value, ttl })| {
+            Ok(Op::Put {
+                key: encoding.key(key)?,
+                value: encoding.value(value)?,
+                ttl: to_ttl(ttl)?,
+            })
         }),
-        (None, None, Some(digest)) if op.is_none() => {
-            let [prefix, start, end] = [prefix, start, end].map(Option::unwrap_or_default);
-            let range = to_range(encoding, prefix, start, end)?;
-            let invalid =
-                |()| error::invalid("invalid digest: copy it from the response of a scan");
-            Ok(Comparison::Range { range, digest: digest.parse().map_err(invalid)? })
-        }
-        (Some(_), None, None) if !has_bounds => {
-            Err(error::invalid("invalid request body: missing field `value`"))
-        }
+        delete.map(|Object(delete)| Ok(Op::Delete(encoding.key(delete.key)?))),
+        add.map(|Object(add)| to_add(add, encoding)),
+        set_ttl.map(|Object(SetTtlOp { key, ttl })| {
+            Ok(Op::SetTtl { key: encoding.key(key)?, ttl: to_ttl(ttl)? })
+        }),
+        scan.map(|Object(scan)| to_page(scan, encoding).map(Op::Scan)),
+        count.map(|Object(count)| to_range(count, encoding).map(Op::Count)),
+        delete_range.map(|Object(fields)| {
+            let range = to_deleted_range(fields, encoding)?;
+            Ok(Op::DeleteRange(DeleteRange { range, limit: None }))
+        }),
+    ];
+
+    let mut ops = ops.into_iter().flatten();
+    match (ops.next(), ops.next()) {
+        (Some(op), None) => op,
         _ => Err(error::invalid(
-            "a comparison needs either key, value and an optional op, or digest and an optional \
-             prefix, start and end",
+            "an operation needs exactly one of get, put, delete, add, set_ttl, scan, count and \
+             delete_range",
         )),
     }
 }
 
+fn to_comparison(fields: ComparisonBody, encoding: Encoding) -> Result<Comparison> {
+    let ComparisonBody { key, op, value, version, prefix, start, end, digest } = fields;
+    let has_bounds = prefix.is_some() || start.is_some() || end.is_some();
+
+    match (key, digest) {
+        (Some(key), None) if !has_bounds => Ok(Comparison::Key {
+            key: encoding.key(key)?,
+            relation: op.unwrap_or_default(),
+            operand: to_operand("value", value, version, encoding)?,
+        }),
+        (None, Some(digest)) if op.is_none() && value.is_none() && version.is_none() => {
+            let [prefix, start, end] = [prefix, start, end].map(Option::unwrap_or_default);
+            let range = to_range(RangeOp { prefix, start, end }, encoding)?;
+            let invalid =
+                |()| error::invalid("invalid digest: copy it from the response of a scan");
+            Ok(Comparison::Range { range, digest: digest.parse().map_err(invalid)? })
+        }
+        _ => Err(error::invalid(
+            "a comparison needs either key, value or version, and an optional op, or digest and \
+             an optional prefix, start and end",
+        )),
+    }
+}
+
+/// Converts the alternative fields `name` and `version`.
+fn to_operand(
+    name: &str,
+    value: Option<Option<String>>,
+    version: Option<Option<Decimal>>,
+    encoding: Encoding,
+) -> Result<Operand> {
+    match (value, version) {
+        (Some(value), None) => Ok(Operand::Value(encoding.optional_value(value)?)),
+        (None, Some(None)) => Ok(Operand::Version(TimeStamp::ZERO)),
+        (None, Some(Some(Decimal(text)))) => {
+            let invalid = || error::invalid(format!("version must be a timestamp, got {text:?}"));
+            Ok(Operand::Version(TimeStamp(decimal(&text).ok_or_else(invalid)?)))
+        }
+        _ => Err(error::invalid(format!(
+            "invalid request body: give exactly one of the fields `{name}` and `version`"
+        ))),
+    }
+}
+
+/// Parses the field `at`. Returns `None` for the current time.
+pub(crate) fn read_ts(text: &str) -> Result<Option<TimeStamp>> {
+    match decimal(text) {
+        None if text == "now" => Ok(None),
+        Some(ts @ 1..) => Ok(Some(TimeStamp(ts))),
+        _ => Err(error::invalid(format!("at must be a timestamp or now, got {text:?}"))
+            .with_remedy("copy the header Tinykv-Timestamp of an earlier response")),
+    }
+}
+
+fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
+}
+
+fn to_ttl(seconds: Option<f64>) -> Result<Option<Duration>> {
+    let seconds = seconds.map(|seconds| positive("ttl", seconds, u32::MAX as usize)).transpose()?;
+    Ok(seconds.map(|seconds| Duration::from_secs(seconds as u64)))
+}
+
 /// Converts the field `name` to a positive integer. In JSON Schema, `60.0` is an integer too.
-fn count(name: &str, number: f64, max: usize) -> Result<usize> {
+fn positive(name: &str, number: f64, max: usize) -> Result<usize> {
     if number.fract() == 0.0 && (1.0..=max as f64).contains(&number) {
         return Ok(number as usize);
     }
     Err(error::invalid(format!("{name} must be an integer from 1 to {max}, got {number}")))
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    // Windows tools start a UTF-8 file with a byte order mark.
-    let (text, is_malformed) = encoding_rs::UTF_8.decode_with_bom_removal(body);
-    if is_malformed {
-        return Err(
-            error::invalid("the request body is not valid UTF-8").with_remedy("send it as UTF-8")
-        );
-    }
-
-    match serde_json::from_str(&text) {
-        Ok(Object(parsed)) => Ok(parsed),
-        Err(error) => {
-            let reason = error.to_string().replace("expected f64", "expected an integer");
-            let problem = error::invalid(format!("invalid request body: {reason}"));
-            let is_option = |name: &&str| reason.starts_with(&format!("unknown field `{name}`"));
-            Err(match ["keyspace", "mode", "timeout_ms"].into_iter().find(is_option) {
-                Some(name) => problem.with_remedy(format!("pass {name} in the URL: ?{name}=...")),
-                None => problem,
-            })
-        }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ScanBody {
-    prefix: String,
-    start: String,
-    end: String,
-    limit: f64,
-    reverse: bool,
-    keys_only: bool,
-    cursor: Option<String>,
-    encoding: Encoding,
-}
-
-impl Default for ScanBody {
-    fn default() -> ScanBody {
-        let (prefix, start, end, reverse, keys_only, cursor, encoding) = Default::default();
-        let limit = SCAN_LIMIT_DEFAULT;
-        ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CasBody {
-    key: String,
-    // `deserialize_with` makes a field required, so that only an explicit null means "no value".
-    #[serde(deserialize_with = "Option::deserialize")]
-    expected: Option<String>,
-    #[serde(deserialize_with = "Option::deserialize")]
-    value: Option<String>,
-    ttl: Option<f64>,
-    #[serde(default)]
-    encoding: Encoding,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct TxnBody {
-    compare: List<ComparisonBody>,
-    success: List<OpBody>,
-    failure: List<OpBody>,
-    encoding: Encoding,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ComparisonBody {
-    #[serde(deserialize_with = "not_null")]
-    key: Option<String>,
-    #[serde(deserialize_with = "not_null")]
-    op: Option<Relation>,
-    /// An explicit null is `Some(None)`.
-    #[serde(deserialize_with = "not_null")]
-    value: Option<Option<String>>,
-    #[serde(deserialize_with = "not_null")]
-    prefix: Option<String>,
-    #[serde(deserialize_with = "not_null")]
-    start: Option<String>,
-    #[serde(deserialize_with = "not_null")]
-    end: Option<String>,
-    #[serde(deserialize_with = "not_null")]
-    digest: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct OpBody {
-    #[serde(deserialize_with = "not_null")]
-    get: Option<Object<KeyBody>>,
-    #[serde(deserialize_with = "not_null")]
-    put: Option<Object<PairBody>>,
-    #[serde(deserialize_with = "not_null")]
-    delete: Option<Object<KeyBody>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct KeyBody {
-    key: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PairBody {
-    key: String,
-    value: String,
-}
-
-fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
-}
-
-/// A struct that must be written as a JSON object. Serde alone would also accept an array.
-struct Object<T>(T);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Object<T>, D::Error> {
-        struct Visitor<T>(PhantomData<T>);
-
-        impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Visitor<T> {
-            type Value = T;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: de::MapAccess<'de>>(self, fields: A) -> Result<T, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(fields))
-            }
-        }
-
-        from.deserialize_map(Visitor(PhantomData)).map(Object)
-    }
-}
-
-/// An array of objects. Parsing stops at the length limit, because a parsed element is several
-/// times larger than its JSON.
-struct List<T>(Vec<Object<T>>);
-
-impl<T> Default for List<T> {
-    fn default() -> List<T> {
-        List(Vec::new())
-    }
-}
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<List<T>, D::Error> {
-        from.deserialize_seq(List::default())
-    }
-}
-
-impl<'de, T: Deserialize<'de>> de::Visitor<'de> for List<T> {
-    type Value = List<T>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "an array of at most {} objects", limits::HTTP_TXN_OPS_MAX)
-    }
-
-    fn visit_seq<A: de::SeqAccess<'de>>(mut self, mut elements: A) -> Result<List<T>, A::Error> {
-        while let Some(element) = elements.next_element()? {
-            if self.0.len() == limits::HTTP_TXN_OPS_MAX {
-                return Err(de::Error::invalid_length(self.0.len() + 1, &self));
-            }
-            self.0.push(element);
-        }
-        Ok(self)
-    }
 }

@@ -1,19 +1,21 @@
 //! Connects to the cluster, chooses the keys that a request addresses, and retries.
 //!
-//! A request without `mode` addresses the keys that `tinykv get` shows: the cluster's key mode in
-//! API mode v1, and raw keys in the other modes. A new v1 cluster has no key mode yet. The API then
-//! uses transactional keys, because they support every operation. The first write pins that mode,
-//! and the command line follows it. In API mode v2, such a request fails rather than miss a
-//! transactional key.
+//! A request without `mode` addresses the keys that `tinykv get` shows: see
+//! [`Client::default_key_mode`]. In API mode v2, such a request fails rather than miss a key of the
+//! other kind.
+//!
+//! The modes come from the scheduler leader. A cached mode is used while this member's own state
+//! agrees with it, so requests follow a change without polling for it.
 
 use std::{
+    collections::HashMap,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     pin::pin,
     sync::Arc,
     time::Duration,
 };
 
-use client::{Client, ClusterState, Direction, KeyLayout, Kind, RawClient, TxnClient};
+use client::{Client, ClusterState, KeyLayout, Kind, RawClient, Transaction, TxnClient};
 use config::Config;
 use http::StatusCode;
 use rpc::{net::web_guard::Problem, process::Process};
@@ -24,7 +26,8 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 use types::{
-    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key, limits, parse::Address, sync::Mutex,
+    ApiMode, Bytes, Code, FeatureLevel, KeyMode, KeyRange, TimeStamp, key, limits, parse::Address,
+    sync::Mutex,
 };
 
 use crate::{
@@ -49,15 +52,21 @@ const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// stops counting as in flight, so that one unavailable region does not block all reads.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 
+/// The number of values of the maximum size that fit into a scan's page or a batch of gets. The
+/// client rejects a larger response before it has received it.
+pub(crate) const VALUES_PER_BATCH: usize = limits::MESSAGE_BYTES_MAX / limits::VALUE_BYTES_MAX;
+
 /// The API's connection to the cluster. It is opened by the first request.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    host: Box<dyn Host>,
+    host: Arc<dyn Host>,
     listen_addr: String,
     security: Security,
     client: OnceCell<Client>,
     /// The cluster's modes, once they are decided.
     state: Mutex<Option<ClusterState>>,
+    /// The default key modes of up to [`limits::KEYSPACES_MAX`] keyspaces, by ID.
+    defaults: Mutex<HashMap<u32, KeyMode>>,
     queues: Arc<Queues>,
 }
 
@@ -75,8 +84,11 @@ pub(crate) struct Target {
     pub(crate) client: Client,
     pub(crate) api_mode: ApiMode,
     pub(crate) key_mode: KeyMode,
+    /// The number of earlier attempts that have lost a conflict.
+    pub(crate) conflicts: u32,
     /// Whether a write would pin the key mode.
     is_unpinned: bool,
+    host: Arc<dyn Host>,
     queues: Arc<Queues>,
     deadline: Instant,
     /// The shortest timeout of an operation.
@@ -86,11 +98,12 @@ pub(crate) struct Target {
 impl Cluster {
     pub(crate) fn new(config: &Config, host: Box<dyn Host>, process: &Process) -> Cluster {
         Cluster {
-            host,
+            host: host.into(),
             listen_addr: config.scheduler.addr.clone(),
             security: process.access.security.clone(),
             client: OnceCell::new(),
             state: Mutex::default(),
+            defaults: Mutex::default(),
             queues: Arc::new(Queues {
                 latches: Latches::default(),
                 values: Semaphore::new(limits::HTTP_VALUES_IN_FLIGHT_MAX),
@@ -108,9 +121,10 @@ impl Cluster {
     ) -> Result<T> {
         let mut backoff = Backoff::new(CONFLICT_PAUSE_MIN, RETRY_PAUSE);
         let mut first_error = None;
+        let mut conflicts = 0;
         loop {
             let result = match until(deadline, self.target(context, deadline)).await {
-                Ok(target) => attempt(target).await,
+                Ok(target) => attempt(Target { conflicts, ..target }).await,
                 Err(failure) => Err(failure),
             };
             let error = match result {
@@ -121,6 +135,7 @@ impl Cluster {
 
             let pause = match error.kind() {
                 Kind::Conflict => {
+                    conflicts += 1;
                     // The jitter keeps the losers from colliding again.
                     backoff.next_delay().mul_f64(Rng::from_entropy().f64())
                 }
@@ -147,10 +162,15 @@ impl Cluster {
     async fn target(&self, context: &Context, deadline: Instant) -> Result<Target, Failure> {
         let client = self.client.get_or_try_init(|| self.connect()).await?;
         let ClusterState { api_mode, key_mode: pinned, .. } = self.state(client).await?;
+        let client = match &context.keyspace {
+            None => client.clone(),
+            Some(name) => client.with_keyspace(name).await.map_err(keyspace_failure)?,
+        };
         let key_mode = match (context.mode, api_mode) {
             (Some(named), _) => named,
             (None, ApiMode::V1) => pinned.unwrap_or(KeyMode::Txn),
-            (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
+            (None, ApiMode::V1Ttl) => KeyMode::Raw,
+            (None, ApiMode::V2) => self.default_key_mode(&client).await?,
         };
 
         // A store that does not know the key mode yet serves raw reads, but they would find nothing.
@@ -159,14 +179,33 @@ impl Cluster {
             return Err(client::Error::refused(Code::KeyModeConflict, message.to_owned()).into());
         }
 
-        let client = match &context.keyspace {
-            None => client.clone(),
-            Some(name) => client.with_keyspace(name).await.map_err(keyspace_failure)?,
+        Ok(Target {
+            client,
+            api_mode,
+            key_mode,
+            conflicts: 0,
+            is_unpinned: api_mode == ApiMode::V1 && pinned.is_none(),
+            host: Arc::clone(&self.host),
+            queues: Arc::clone(&self.queues),
+            deadline,
+            timeout_min: context.timeout.min(WRITE_TIMEOUT_MIN),
+        })
+    }
+
+    async fn default_key_mode(&self, client: &Client) -> client::Result<KeyMode> {
+        let Some(keyspace) = client.layout().keyspace() else {
+            return client.default_key_mode().await;
         };
-        let queues = Arc::clone(&self.queues);
-        let timeout_min = context.timeout.min(WRITE_TIMEOUT_MIN);
-        let is_unpinned = api_mode == ApiMode::V1 && pinned.is_none();
-        Ok(Target { client, api_mode, key_mode, is_unpinned, queues, deadline, timeout_min })
+        let cached = self.defaults.lock().get(&keyspace).copied();
+        if let Some(mode) = cached
+            && cached == self.host.default_key_mode(keyspace)
+        {
+            return Ok(mode);
+        }
+
+        let mode = client.default_key_mode().await?;
+        self.defaults.lock().insert(keyspace, mode);
+        Ok(mode)
     }
 
     async fn state(&self, client: &Client) -> client::Result<ClusterState> {
@@ -221,7 +260,12 @@ impl Target {
             .key_mode
     }
 
-    /// Fails if the request uses raw keys only by default, and `range` has a transactional key.
+    /// Returns whether the cluster's feature level is at least `level`, as far as this member knows.
+    pub(crate) fn has_level(&self, level: FeatureLevel) -> bool {
+        self.host.feature_level() >= Some(level)
+    }
+
+    /// Fails if the request names no kind of key, and `range` has a key of the other kind.
     pub(crate) async fn check_range(
         &self,
         context: &Context,
@@ -231,11 +275,10 @@ impl Target {
             return Ok(());
         }
 
-        let snapshot = self.txn().snapshot(self.read(self.client.timestamp()).await?);
-        let found = self.read(snapshot.scan_with(range, 1, Direction::Forward, true)).await?;
-        let Some(pair) = found.first() else { return Ok(()) };
-        let detail =
-            format!("the request would miss the transactional key {}", key::display(&pair.key));
+        let missed = self.read(self.client.first_missed_key(self.key_mode, range)).await?;
+        let Some(key) = missed else { return Ok(()) };
+        let kind = self.key_mode.other().name();
+        let detail = format!("the request would miss the {kind} key {}", key::display(&key));
         Err(Problem::new(StatusCode::CONFLICT, Code::KeyModeConflict, detail)
             .with_cause(
                 "In API mode v2, raw and transactional keys are separate, and a request works on \
@@ -255,12 +298,31 @@ impl Target {
         self.client.txn().with_timeout(self.remaining())
     }
 
-    /// Fetches a timestamp for reading transactional keys. Returns `None` for raw keys.
-    pub(crate) async fn read_ts(&self) -> Result<Option<TimeStamp>, Failure> {
-        match self.key_mode {
-            KeyMode::Raw => Ok(None),
-            KeyMode::Txn => self.read(self.client.timestamp()).await.map(Some),
+    /// Returns the timestamp for reading transactional keys, which is `at` or the current one.
+    /// Returns `None` for raw keys.
+    pub(crate) async fn read_ts(
+        &self,
+        at: Option<TimeStamp>,
+    ) -> Result<Option<TimeStamp>, Failure> {
+        match (self.key_mode, at) {
+            (KeyMode::Raw, _) => Ok(None),
+            (KeyMode::Txn, None) => self.read(self.client.timestamp()).await.map(Some),
+            (KeyMode::Txn, Some(ts)) => {
+                self.read(self.txn().check_not_future(ts)).await.map(|()| Some(ts))
+            }
         }
+    }
+
+    /// Rejects a version that no write can have had when `txn` compares it.
+    pub(crate) async fn check_version(
+        &self,
+        txn: &Transaction,
+        version: TimeStamp,
+    ) -> Result<(), Failure> {
+        if version <= txn.start_ts() {
+            return Ok(());
+        }
+        self.read(self.txn().check_not_future(version)).await
     }
 
     pub(crate) fn layout(&self) -> KeyLayout {
@@ -270,7 +332,7 @@ impl Target {
         }
     }
 
-    /// Awaits `step`, which must not write, but no longer than the request's deadline allows.
+    /// Awaits `step`, which must not commit, but no longer than the request's deadline allows.
     pub(crate) async fn read<T>(
         &self,
         step: impl Future<Output = client::Result<T>>,
@@ -297,7 +359,7 @@ impl Target {
         read.await
     }
 
-    /// Waits for this scheduler's earlier transactions that use one of `keys`.
+    /// Waits for this scheduler's earlier transactions that write one of `keys`.
     pub(crate) async fn latch(&self, keys: Vec<&Bytes>) -> Result<Latched<'_>> {
         let latched = self.queues.latches.acquire(self.client.txn_layout().keyspace(), keys);
         let latched = timeout_at(self.deadline, latched).await;

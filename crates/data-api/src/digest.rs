@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use client::{Direction, Pair};
+use client::{Direction, Pair, VersionedPair};
 use sha2::{Digest as _, Sha256};
 
 /// The number of hash bytes in a digest.
@@ -22,8 +22,8 @@ pub(crate) struct Digest {
 pub(crate) struct DigestBuilder(Vec<[u8; 32]>);
 
 impl DigestBuilder {
-    pub(crate) fn push(&mut self, pair: &Pair) {
-        self.0.push(client::txn::digest([pair]));
+    pub(crate) fn push(&mut self, pair: &VersionedPair) {
+        self.0.push(client::txn::digest([&Pair::from(pair.clone())]));
     }
 
     pub(crate) fn finish(mut self, direction: Direction, keys_only: bool) -> Digest {

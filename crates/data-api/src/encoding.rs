@@ -1,9 +1,12 @@
-//! The representation of keys and values as JSON strings.
+//! The representation of keys, values and versions in JSON.
+//!
+//! Timestamps are decimal strings, because they exceed the integers that JavaScript can represent.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use client::{Deadline, VersionedPair};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use types::{Bytes, Code, limits};
+use types::{Bytes, Code, TimeStamp, limits};
 
 use crate::error::{self, Result};
 
@@ -16,6 +19,14 @@ pub(crate) enum Encoding {
     Utf8,
     /// A string is base64, with the standard alphabet and padding.
     Base64,
+}
+
+/// The form of the pairs in a response.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Format {
+    pub(crate) encoding: Encoding,
+    /// Whether pairs have their version and their expiry, and the response has its timestamp.
+    pub(crate) has_versions: bool,
 }
 
 impl Encoding {
@@ -80,6 +91,57 @@ impl Encoding {
         };
         FIELD_BYTES + 3 * bytes.len() + 5 * escaped
     }
+}
+
+impl Format {
+    /// Describes a key without its value. `found` is `None` if the key does not exist. `ts` is the
+    /// timestamp of the response.
+    pub(crate) fn key(
+        self,
+        key: &[u8],
+        found: Option<&VersionedPair>,
+        ts: TimeStamp,
+    ) -> Map<String, Value> {
+        let mut object = Map::new();
+        self.encoding.set(&mut object, "key", Some(key));
+        if !self.has_versions {
+            return object;
+        }
+
+        // A transaction's own writes get their version from the commit.
+        let version =
+            found.map(|pair| if pair.version == TimeStamp::ZERO { ts } else { pair.version });
+        object.insert("version".to_owned(), version.map(|ts| ts.to_string()).into());
+        if let Some(deadline) = found.and_then(|pair| pair.deadline) {
+            object.insert("expire_at_ms".to_owned(), deadline.unix_ms().into());
+            object.insert("ttl".to_owned(), seconds_until(deadline, ts).into());
+        }
+        object
+    }
+
+    /// Like [`Format::key`], but includes the value.
+    pub(crate) fn pair(
+        self,
+        key: &[u8],
+        found: Option<&VersionedPair>,
+        ts: TimeStamp,
+    ) -> Map<String, Value> {
+        let mut object = self.key(key, found, ts);
+        self.encoding.set(&mut object, "value", found.map(|pair| &pair.value[..]));
+        object
+    }
+
+    /// Like [`Encoding::memory`], for a whole pair.
+    pub(crate) fn memory(self, key: &[u8], value: &[u8]) -> usize {
+        const VERSION_BYTES: usize = 512;
+        let version = if self.has_versions { VERSION_BYTES } else { 0 };
+        self.encoding.memory(key) + self.encoding.memory(value) + version
+    }
+}
+
+/// Returns the remaining TTL at `ts`, rounded up as for raw keys.
+pub(crate) fn seconds_until(deadline: Deadline, ts: TimeStamp) -> u64 {
+    deadline.unix_ms().saturating_sub(ts.physical_ms()).div_ceil(1000)
 }
 
 /// Returns `key` if its size is valid.

@@ -67,6 +67,9 @@ pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
             .with_cause("A store was slow or unreachable, so the write was rolled back.")
             .with_remedy(RETRY_OR_DIAGNOSE)
             .retryable(),
+        (Kind::Conflict, Code::DeadlinePassed) => problem(StatusCode::CONFLICT)
+            .with_remedy("repeat the request, or use a longer TTL")
+            .retryable(),
         (Kind::Conflict, _) => problem(StatusCode::CONFLICT)
             .with_cause("Concurrent transactions won every attempt until the timeout.")
             .with_remedy("repeat the request, or increase timeout_ms")
@@ -85,7 +88,13 @@ pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         (_, Code::KeyModeConflict) => {
             problem(StatusCode::CONFLICT).with_remedy("omit the query parameter mode")
         }
-        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled) => problem(StatusCode::CONFLICT),
+        (
+            _,
+            Code::ApiVersionMismatch
+            | Code::TtlNotEnabled
+            | Code::UpgradeUnfinished
+            | Code::InvalidCounter,
+        ) => problem(StatusCode::CONFLICT),
         (_, Code::BelowSafePoint) => problem(StatusCode::GONE)
             .with_remedy("start again with snapshot=true, and without since or Last-Event-ID"),
         (_, Code::Unsupported) => problem(StatusCode::NOT_IMPLEMENTED),
@@ -130,6 +139,8 @@ mod tests {
             (Code::ReadTimeout, 400),
             (Code::ResponseTooLarge, 400),
             (Code::ReadOnlyStandby, 400),
+            (Code::UpgradeUnfinished, 409),
+            (Code::InvalidCounter, 409),
             (Code::BelowSafePoint, 410),
         ] {
             let error = client::Error::refused(code, "no");

@@ -6,13 +6,16 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `handlers.rs` | one handler per operation |
+//! | `handlers.rs` | one handler per route |
 //! | `request.rs` | the options, the key in the path and the caller's permissions |
 //! | `body.rs` | the JSON request bodies |
-//! | `encoding.rs` | keys and values in JSON |
+//! | `encoding.rs` | keys, values and versions in JSON |
 //! | `admission.rs` | the limits on memory and concurrency |
 //! | `cluster.rs` | the client, the choice of the key mode, and retries |
-//! | `scan.rs` | one page of a scan |
+//! | `operation.rs` | one attempt at a request, on either kind of key |
+//! | `scan.rs`, `cursor.rs`, `digest.rs` | one page of a scan |
+//! | `cas.rs` | compare-and-swap |
+//! | `delete_range.rs` | range deletions |
 //! | `txn.rs` | conditional transactions |
 //! | `latches.rs` | the queue of the transactions that share a key |
 //! | `watch.rs` | watches, as server-sent events |
@@ -21,12 +24,16 @@
 
 mod admission;
 mod body;
+mod cas;
 mod cluster;
+mod cursor;
+mod delete_range;
 mod digest;
 mod encoding;
 mod error;
 mod handlers;
 mod latches;
+mod operation;
 mod request;
 mod scan;
 mod txn;
@@ -50,7 +57,7 @@ use rpc::{
     },
     process::Process,
 };
-use types::{ClusterId, Code, KeyMode};
+use types::{ClusterId, Code, FeatureLevel, KeyMode};
 
 use admission::Admission;
 use cluster::Cluster;
@@ -71,6 +78,12 @@ pub trait Host: Debug + Send + Sync {
 
     /// Returns the pinned key mode, if the member knows one.
     fn key_mode(&self) -> Option<KeyMode>;
+
+    /// Returns the default key mode of a keyspace, if the member knows the keyspace.
+    fn default_key_mode(&self, keyspace: u32) -> Option<KeyMode>;
+
+    /// Returns the cluster's feature level, or `None` if the member has failed.
+    fn feature_level(&self) -> Option<FeatureLevel>;
 }
 
 /// The state that all requests share.
@@ -105,7 +118,11 @@ fn routes() -> Router<Arc<Api>> {
     Router::new()
         .route("/api/v1/kv/{*key}", get(handlers::get).put(handlers::put).delete(handlers::delete))
         .route("/api/v1/scan", get(handlers::scan_by_query).post(handlers::scan))
+        .route("/api/v1/count", get(handlers::count_by_query).post(handlers::count))
         .route("/api/v1/cas", post(handlers::cas))
+        .route("/api/v1/add", post(handlers::add))
+        .route("/api/v1/set_ttl", post(handlers::set_ttl))
+        .route("/api/v1/delete_range", post(handlers::delete_range))
         .route("/api/v1/txn", post(handlers::txn))
         .route("/api/v1/watch", get(watch::open))
         .route("/api/v1/openapi.json", get(openapi))

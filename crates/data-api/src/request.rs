@@ -11,9 +11,10 @@ use rpc::{
     net::{acceptor::Caller, web_guard::Problem},
 };
 use serde::{Deserialize, de::DeserializeOwned};
-use types::{Bytes, KeyMode, KeyRange, limits};
+use types::{Bytes, KeyMode, KeyRange, TimeStamp, limits};
 
 use crate::{
+    body,
     encoding::check_key,
     error::{self, Result},
 };
@@ -26,6 +27,8 @@ pub(crate) struct Context {
     pub(crate) mode: Option<KeyMode>,
     /// The TTL of a PUT.
     pub(crate) ttl: Option<Duration>,
+    /// The read timestamp of a GET of one key.
+    pub(crate) at: Option<TimeStamp>,
     pub(crate) timeout: Duration,
     caller: Option<Caller>,
     /// The caller's key prefix. It applies to user keys, and thus in every keyspace.
@@ -38,6 +41,7 @@ struct Parameters {
     keyspace: Option<String>,
     mode: Option<Mode>,
     ttl: Option<String>,
+    at: Option<String>,
     timeout_ms: Option<u64>,
 }
 
@@ -68,7 +72,9 @@ impl Context {
 
         // Python's URL encoders write `True` and `False`.
         let normalize = |pair: &str| match pair.split_once('=') {
-            Some(("keys_only" | "reverse" | "snapshot" | "once", _)) => pair.to_ascii_lowercase(),
+            Some(("keys_only" | "reverse" | "versions" | "snapshot" | "once", _)) => {
+                pair.to_ascii_lowercase()
+            }
             _ => pair.to_owned(),
         };
         let fields: Vec<String> = fields.into_iter().map(normalize).collect();
@@ -76,15 +82,21 @@ impl Context {
     }
 
     fn new(request: &Parts, query: &str) -> Result<Context> {
-        let Parameters { keyspace, mode, ttl, timeout_ms } = parse_query(query)?;
+        let Parameters { keyspace, mode, ttl, at, timeout_ms } = parse_query(query)?;
 
         if ttl.is_some() && request.method != Method::PUT {
             return Err(error::invalid("invalid query: only PUT has the parameter ttl")
-                .with_remedy("omit ttl; a compare-and-swap takes ttl in its body"));
+                .with_remedy("omit ttl; the other writes take ttl in their body"));
         }
         let ttl = ttl.map(|ttl| ttl.parse::<NonZeroU32>()).transpose().map_err(|_| {
             error::invalid(format!("invalid query: ttl must be from 1 to {} seconds", u32::MAX))
         })?;
+
+        if at.is_some() && !request.method.is_safe() {
+            return Err(error::invalid("invalid query: only GET has the parameter at")
+                .with_remedy("omit at; a scan or a count with POST takes at in its body"));
+        }
+        let at = at.map(|at| body::read_ts(&at)).transpose()?.flatten();
 
         check_headers(request)?;
         if keyspace.as_ref().is_some_and(String::is_empty) {
@@ -107,6 +119,7 @@ impl Context {
                 Mode::Txn => KeyMode::Txn,
             }),
             ttl: ttl.map(|seconds| Duration::from_secs(seconds.get().into())),
+            at,
             timeout,
             scope: caller.as_ref().and_then(user_key_scope),
             caller,
@@ -132,7 +145,8 @@ impl Context {
         self.check(role, |scope| scope.contains_all(keys))
     }
 
-    /// Checks that the caller may read all of `range`.
+    /// Checks that the caller may read all of `range`. With the role `write`, it may then also
+    /// write the range.
     pub(crate) fn authorize_scan(&self, range: &KeyRange) -> Result<()> {
         self.check(Role::Read, |scope| scope.contains_range(&range.start, &range.end))
     }
@@ -141,11 +155,10 @@ impl Context {
         let Some(caller) = &self.caller else { return Ok(()) };
         caller.check(role).map_err(|rejection| Problem::denied(&rejection))?;
         match &self.scope {
-            Some(scope) if !is_in(scope) => {
-                Err(Problem::denied(&caller.reject_out_of_scope(scope)).with_remedy(
-                    "use only keys with this prefix, and give a scan or a watch the field prefix",
-                ))
-            }
+            Some(scope) if !is_in(scope) => Err(Problem::denied(
+                &caller.reject_out_of_scope(scope),
+            )
+            .with_remedy("use only keys with this prefix, and give each range the field prefix")),
             _ => Ok(()),
         }
     }
@@ -188,7 +201,7 @@ fn check_headers(request: &Parts) -> Result<()> {
     let condition = conditions.into_iter().find(|name| request.headers.contains_key(name));
     if let Some(name) = condition.filter(|_| !request.method.is_safe()) {
         return Err(error::invalid(format!("the header {name} is not supported"))
-            .with_remedy("use POST /api/v1/cas for a conditional write"));
+            .with_remedy("use POST /api/v1/cas with expected or version for a conditional write"));
     }
     if request.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
         return Err(error::invalid("the header content-encoding is not supported")

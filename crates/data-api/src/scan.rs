@@ -1,22 +1,22 @@
 //! Reads one page of a scan, in bounded memory.
 //!
-//! The stores limit a scan by its number of pairs and not by its size. A page is therefore read in
-//! small batches, and ends early once it is large.
+//! The client's scanner bounds the size of each read. A page ends early once it is large.
 
-use client::{Direction, Pair, Snapshot, Transaction};
+use client::{Direction, ScanOptions, Scanner, Transaction, VersionedPair};
 use serde_json::{Map, Value};
-use types::{Bytes, KeyMode, KeyRange, TimeStamp, key::successor, limits};
+use types::{Bytes, FeatureLevel, KeyRange, TimeStamp, key::successor, limits};
 
 use crate::{
     admission::Reservation,
-    cluster::Target,
+    cluster::{Target, VALUES_PER_BATCH},
+    cursor::Cursor,
     digest::{Digest, DigestBuilder},
-    encoding::Encoding,
+    encoding::Format,
     error::Failure,
 };
 
 /// A request for one page.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Scan {
     /// The range of the whole scan.
     pub(crate) range: KeyRange,
@@ -25,66 +25,74 @@ pub(crate) struct Scan {
     pub(crate) limit: usize,
     pub(crate) direction: Direction,
     pub(crate) keys_only: bool,
-    pub(crate) encoding: Encoding,
 }
 
-/// The data that a scan reads.
-enum Source<'a> {
-    Raw,
-    Snapshot(Snapshot),
-    Txn(&'a Transaction),
-}
-
-/// How a page ended.
-enum PageEnd {
-    /// More pairs follow this key.
-    After(Option<Bytes>),
-    /// The page has reached the end of the range, and its pairs have this digest.
-    Last(Digest),
+/// The result of a [`Scan`].
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) pairs: Vec<VersionedPair>,
+    /// Whether the page reaches the end of the range.
+    is_last: bool,
+    keys_only: bool,
 }
 
 impl Scan {
-    /// Reads the page and returns the response. Also returns the timestamp at which it has read
-    /// transactional keys.
-    pub(crate) async fn run(
+    /// Returns the options of the page's scanner. They are always within the scan's range, whatever
+    /// cursor the caller has sent.
+    pub(crate) fn options(&self) -> ScanOptions {
+        let rest = match (&self.after, self.direction) {
+            (None, _) => KeyRange::all(),
+            (Some(key), Direction::Forward) => KeyRange::new(successor(key), Bytes::new()),
+            // An empty end would be unbounded.
+            (Some(key), Direction::Reverse) if key.is_empty() => KeyRange::new("\0", "\0"),
+            (Some(key), Direction::Reverse) => KeyRange::new(Bytes::new(), key.clone()),
+        };
+
+        let mut options = ScanOptions::new(self.range.intersect(&rest));
+        // One extra pair shows whether there is another page.
+        options.limit = self.limit + 1;
+        options.direction = self.direction;
+        options.keys_only = self.keys_only;
+        options
+    }
+
+    /// Reads the page from a scanner with [`Scan::options`], and reserves the memory of its JSON.
+    pub(crate) async fn read(
         &self,
         target: &Target,
+        scanner: Scanner,
+        format: Format,
         memory: &mut Reservation,
-    ) -> Result<(Map<String, Value>, Option<TimeStamp>), Failure> {
-        let read_ts = target.read_ts().await?;
-        let source = read_ts.map_or(Source::Raw, |ts| Source::Snapshot(target.txn().snapshot(ts)));
-
+    ) -> Result<Page, Failure> {
         let mut pairs = Vec::new();
-        let add = |Pair { key, value }: &Pair| {
+        let add = |mut pair: VersionedPair| {
             // If memory runs out, end the page early. Fail only if it would be empty.
-            match memory.grow(self.encoding.memory(key) + self.encoding.memory(value)) {
+            match memory.grow(format.memory(&pair.key, &pair.value)) {
                 Ok(()) => {}
                 Err(problem) if pairs.is_empty() => return Err(problem.into()),
                 Err(_) => return Ok(false),
             }
 
-            let mut pair = Map::new();
-            self.encoding.set(&mut pair, "key", Some(key));
-            if !self.keys_only {
-                self.encoding.set(&mut pair, "value", Some(value));
-            }
-            pairs.push(Value::Object(pair));
+            // The pair shares its buffer with a whole response, which the quota does not cover.
+            pair.key = Bytes::copy_from_slice(&pair.key);
+            pair.value = Bytes::copy_from_slice(&pair.value);
+            pairs.push(pair);
             Ok(true)
         };
-        let end = self.read_page(target, &source, limits::HTTP_SCAN_BYTES, add).await?;
+        let is_last = self.visit(target, scanner, limits::HTTP_SCAN_BYTES, add).await?;
+        Ok(Page { pairs, is_last, keys_only: self.keys_only })
+    }
 
-        let mut response = Map::new();
-        response.insert("pairs".to_owned(), pairs.into());
-        match end {
-            PageEnd::After(key) => Encoding::Base64.set(&mut response, "cursor", key.as_deref()),
-            PageEnd::Last(digest) => {
-                Encoding::Base64.set(&mut response, "cursor", None);
-                if self.after.is_none() && target.key_mode == KeyMode::Txn {
-                    response.insert("digest".to_owned(), digest.to_string().into());
-                }
-            }
+    /// Returns the digest of the range, if `page` holds all of it.
+    pub(crate) fn digest(&self, page: &Page) -> Option<Digest> {
+        if self.after.is_some() || !page.is_last {
+            return None;
         }
-        Ok((response, read_ts))
+        let mut digest = DigestBuilder::default();
+        for pair in &page.pairs {
+            digest.push(pair);
+        }
+        Some(digest.finish(self.direction, self.keys_only))
     }
 
     /// Returns whether `range` has `digest` in `txn`. A range that exceeds a page has no digest.
@@ -100,89 +108,65 @@ impl Scan {
             limit: limits::HTTP_SCAN_PAIRS_MAX,
             direction: Direction::Forward,
             keys_only: digest.keys_only,
-            encoding: Encoding::default(),
+        };
+        let mut found = DigestBuilder::default();
+        let add = |pair| {
+            found.push(&pair);
+            Ok(true)
         };
 
         // The last pair of a page can cross the size limit, and it comes first after a reverse scan.
         let bytes_max = limits::HTTP_SCAN_BYTES + limits::MESSAGE_BYTES_MAX;
-        let end = scan.read_page(target, &Source::Txn(txn), bytes_max, |_| Ok(true)).await?;
-        Ok(matches!(end, PageEnd::Last(found) if found == digest))
+        let is_whole = scan.visit(target, txn.scanner(scan.options()), bytes_max, add).await?;
+        Ok(is_whole && found.finish(scan.direction, scan.keys_only) == digest)
     }
 
     /// Passes each pair of the page to `add`, which returns false to end the page before that pair.
-    async fn read_page(
+    /// Returns whether the page reaches the end of the range.
+    pub(crate) async fn visit(
         &self,
         target: &Target,
-        source: &Source<'_>,
+        mut scanner: Scanner,
         bytes_max: usize,
-        mut add: impl FnMut(&Pair) -> Result<bool, Failure>,
-    ) -> Result<PageEnd, Failure> {
-        let mut digest = DigestBuilder::default();
-        let mut last = self.after.clone();
+        mut add: impl FnMut(VersionedPair) -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
+        let values = if self.keys_only { 1 } else { VALUES_PER_BATCH };
         let mut pairs = 0;
         let mut bytes = 0;
-        let mut largest = 1;
-        loop {
-            // One extra pair shows whether there is another page.
-            let count = self.batch_size(pairs, largest).min(self.limit + 1 - pairs);
-            let batch = self.read(target, source, last.as_ref(), count).await?;
-
-            for pair in &batch {
-                if pairs == self.limit || bytes >= bytes_max || !add(pair)? {
-                    return Ok(PageEnd::After(last));
-                }
-
+        while let Some(batch) = target.read_values(values, scanner.next_versioned_page()).await? {
+            for pair in batch {
                 let size = pair.key.len() + pair.value.len();
+                if pairs == self.limit || bytes >= bytes_max || !add(pair)? {
+                    return Ok(false);
+                }
                 pairs += 1;
                 bytes += size;
-                largest = largest.max(size);
-                digest.push(pair);
-                // A copy, because the key shares its buffer with the whole batch.
-                last = Some(Bytes::copy_from_slice(&pair.key));
-            }
-
-            if batch.len() < count {
-                return Ok(PageEnd::Last(digest.finish(self.direction, self.keys_only)));
             }
         }
+        Ok(true)
     }
+}
 
-    /// Returns how many pairs to read next, given the number of pairs so far and the largest size.
-    fn batch_size(&self, pairs: usize, largest: usize) -> usize {
-        if self.keys_only {
-            return limits::HTTP_SCAN_BYTES / limits::KEY_BYTES_MAX;
-        }
-        (limits::HTTP_SCAN_BYTES / largest)
-            .min(2 * pairs)
-            .clamp(1, limits::HTTP_VALUES_IN_FLIGHT_MAX / 2)
-    }
-
-    /// Reads up to `count` pairs that follow the key `after`. The result is always within the
-    /// scan's range, whatever cursor the caller has sent.
-    async fn read(
-        &self,
+impl Page {
+    /// Builds the fields `pairs` and `cursor`. `ts` is the page's snapshot, or `None` for raw keys.
+    pub(crate) fn into_json(
+        self,
         target: &Target,
-        source: &Source<'_>,
-        after: Option<&Bytes>,
-        count: usize,
-    ) -> Result<Vec<Pair>, Failure> {
-        let rest = match (after, self.direction) {
-            (None, _) => KeyRange::all(),
-            (Some(key), Direction::Forward) => KeyRange::new(successor(key), Bytes::new()),
-            // An empty end would be unbounded.
-            (Some(key), Direction::Reverse) if key.is_empty() => return Ok(Vec::new()),
-            (Some(key), Direction::Reverse) => KeyRange::new(Bytes::new(), key.clone()),
-        };
+        format: Format,
+        ts: Option<TimeStamp>,
+    ) -> Map<String, Value> {
+        let cursor = self.pairs.last().filter(|_| !self.is_last).map(|last| {
+            // Below this level, a scheduler of 0.5.0 may get the cursor and take all of it for a key.
+            let snapshot = ts.filter(|_| target.has_level(FeatureLevel::DEADLINES));
+            Cursor { after: last.key.clone(), snapshot }.encode()
+        });
+        let describe = if self.keys_only { Format::key } else { Format::pair };
+        let ts = ts.unwrap_or_default();
+        let pairs = self.pairs.into_iter().map(|pair| describe(format, &pair.key, Some(&pair), ts));
 
-        let Scan { direction, keys_only, .. } = *self;
-        let range = self.range.intersect(&rest);
-        let scan = async {
-            match source {
-                Source::Raw => target.raw().scan_with(range, count, direction, keys_only).await,
-                Source::Snapshot(at) => at.scan_with(range, count, direction, keys_only).await,
-                Source::Txn(txn) => txn.scan_with(range, count, direction, keys_only).await,
-            }
-        };
-        target.read_values(if keys_only { 1 } else { count }, scan).await
+        let mut object = Map::new();
+        object.insert("pairs".to_owned(), pairs.collect());
+        object.insert("cursor".to_owned(), cursor.into());
+        object
     }
 }

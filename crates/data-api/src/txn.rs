@@ -1,27 +1,35 @@
 //! Conditional transactions in the style of etcd: comparisons select one of two branches.
 //!
-//! Snapshot isolation alone would allow write skew. A transaction that writes therefore also locks
-//! every key that it has read, including keys that do not exist. A branch without writes only reads
-//! one snapshot, so it needs no locks and no `write` role. A range cannot be locked, so a transaction
-//! that compares one uses the client's serializable commit.
+//! Transactions are serializable. A commit validates the keys and ranges that were only compared or
+//! read, so such reads never conflict with each other. A branch without writes only reads one
+//! snapshot, and needs no `write` role.
 //!
-//! Transactions are optimistic. Pessimistic locks would outlive a crashed scheduler for longer than
-//! a request's default timeout.
+//! Transactions are optimistic at first, because pessimistic locks outlive a crashed scheduler for
+//! longer than a request's default timeout.
 
-use std::collections::BTreeMap;
+mod attempt;
 
+use std::{cmp::Ordering, time::Duration};
+
+use client::{Transaction, VersionedPair};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
-use types::{Bytes, Code, KeyRange, TimeStamp, limits};
+use serde_json::{Map, Value};
+use types::{Bytes, KeyRange, TimeStamp};
 
+use self::attempt::Attempt;
 use crate::{
     admission::Reservation,
     cluster::Target,
+    delete_range::{DeleteRange, Deleted},
     digest::Digest,
-    encoding::Encoding,
-    error::{self, Failure},
-    scan::Scan,
+    encoding::Format,
+    error::Failure,
+    scan::{Page, Scan},
 };
+
+/// The number of conflicts after which a transaction queues for its locks. It would otherwise lose
+/// against the writers of a busy key until its timeout.
+const OPTIMISTIC_ATTEMPTS: u32 = 3;
 
 /// A conditional transaction.
 #[derive(Debug, Default)]
@@ -30,19 +38,28 @@ pub(crate) struct Txn {
     /// The operations to run if all comparisons hold.
     pub(crate) success: Vec<Op>,
     pub(crate) failure: Vec<Op>,
-    pub(crate) encoding: Encoding,
+    pub(crate) format: Format,
 }
 
 /// A condition of a transaction.
 #[derive(Debug)]
 pub(crate) enum Comparison {
-    /// Compares the value of a key. `None` stands for a key that does not exist.
-    Value { key: Bytes, relation: Relation, value: Option<Bytes> },
+    /// Compares the value or the version of a key.
+    Key { key: Bytes, relation: Relation, operand: Operand },
     /// Holds if the range has the digest.
     Range { range: KeyRange, digest: Digest },
 }
 
-/// How the stored value must relate to the given value. Values are ordered by their bytes.
+/// What a key is compared with.
+#[derive(Debug)]
+pub(crate) enum Operand {
+    /// Values are ordered by their bytes. `None` stands for a missing key, and has no order.
+    Value(Option<Bytes>),
+    /// As in etcd, a missing key has the version zero.
+    Version(TimeStamp),
+}
+
+/// How the stored key must relate to the [`Operand`].
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Relation {
@@ -54,44 +71,64 @@ pub(crate) enum Relation {
 }
 
 /// An operation in a branch. It sees the earlier operations of the branch.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Op {
     Get(Bytes),
-    Put(Bytes, Bytes),
+    Put { key: Bytes, value: Bytes, ttl: Option<Duration> },
     Delete(Bytes),
+    Add { key: Bytes, delta: i64, ttl: Option<Duration> },
+    SetTtl { key: Bytes, ttl: Option<Duration> },
+    Scan(Scan),
+    Count(KeyRange),
+    DeleteRange(DeleteRange),
+}
+
+/// The result of an [`Op`].
+#[derive(Debug)]
+pub(crate) enum OpResult {
+    Get(Bytes, Option<VersionedPair>),
+    Put,
+    Delete,
+    Add(i64),
+    SetTtl { is_found: bool },
+    Scan(Page),
+    Count(u64),
+    DeleteRange(Deleted),
 }
 
 /// The result of a committed transaction.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    pub(crate) has_succeeded: bool,
-    /// The value that each `Get` of the branch has read, in order.
-    pub(crate) values: Vec<Option<Bytes>>,
+    has_succeeded: bool,
+    /// One result for each operation of the branch that has run.
+    pub(crate) results: Vec<OpResult>,
     /// The commit timestamp, or the read timestamp if the branch has written nothing.
     pub(crate) ts: TimeStamp,
 }
 
 impl Txn {
-    /// Returns the keys of the comparisons and of both branches.
+    /// Returns the single keys of the comparisons and of both branches.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let compared = self.compare.iter().filter_map(|comparison| match comparison {
-            Comparison::Value { key, .. } => Some(key),
-            Comparison::Range { .. } => None,
-        });
-        compared.chain(self.success.iter().chain(&self.failure).map(Op::key))
+        self.compare.iter().filter_map(Comparison::key).chain(self.ops().filter_map(Op::key))
     }
 
-    /// Returns the ranges of the comparisons.
+    /// Returns the ranges of the comparisons and of both branches.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
-        self.compare.iter().filter_map(|comparison| match comparison {
-            Comparison::Value { .. } => None,
+        let compared = self.compare.iter().filter_map(|comparison| match comparison {
+            Comparison::Key { .. } => None,
             Comparison::Range { range, .. } => Some(range),
-        })
+        });
+        compared.chain(self.ops().filter_map(Op::range))
+    }
+
+    /// Returns the operations of both branches.
+    pub(crate) fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.success.iter().chain(&self.failure)
     }
 
     /// Returns whether either branch writes.
     pub(crate) fn may_write(&self) -> bool {
-        self.success.iter().chain(&self.failure).any(|op| !matches!(op, Op::Get(_)))
+        self.ops().any(Op::is_write)
     }
 
     /// Makes one attempt. Reserves the memory of the response before it commits.
@@ -100,134 +137,146 @@ impl Txn {
         target: &Target,
         memory: &mut Reservation,
     ) -> Result<Outcome, Failure> {
-        let _latched =
-            if self.may_write() { Some(target.latch(self.keys().collect()).await?) } else { None };
-        let mut txn = if self.ranges().next().is_some() {
-            target.read(target.txn().begin_serializable()).await?
-        } else {
-            target.read(target.txn().begin_optimistic()).await?
-        };
+        let written: Vec<_> = self.ops().filter(|op| op.is_write()).filter_map(Op::key).collect();
+        let _latched = target.latch(written).await?;
+        let mut txn = target.read(self.begin(target)).await?;
+        let mut attempt = Attempt::new(target, &mut txn, self.format, memory);
 
-        // Values are read one at a time, because each of them may have the maximum size.
-        let mut read_keys = Vec::new();
-        let mut has_succeeded = true;
-        for comparison in &self.compare {
-            let key;
-            (key, has_succeeded) = match comparison {
-                Comparison::Value { key, relation, value } => {
-                    read_keys.push(key.clone());
-                    let stored = target.read_values(1, txn.get(key.clone())).await?;
-                    (key, relation.holds(stored.as_ref(), value.as_ref()))
-                }
-                Comparison::Range { range, digest } => {
-                    (&range.start, Scan::has_digest(target, &txn, range.clone(), *digest).await?)
-                }
-            };
-            if !has_succeeded {
-                if self.may_write() {
-                    txn.report_conflict(key.clone());
-                }
-                break;
-            }
+        let mismatch = attempt.find_mismatch(&self.compare).await?;
+        let branch = if mismatch.is_none() { &self.success } else { &self.failure };
+        let results = attempt.run(branch).await?;
+        if let Some(key) = mismatch.filter(|_| self.may_write()) {
+            txn.report_conflict(key.clone());
         }
 
-        // Run the chosen branch. Its writes are buffered, and its reads see them.
-        let mut writes = BTreeMap::new();
-        let mut values = Vec::new();
-        let mut bytes = 0;
-        for op in self.branch(has_succeeded) {
-            match op {
-                Op::Put(key, value) => {
-                    writes.insert(key, Some(value));
-                }
-                Op::Delete(key) => {
-                    writes.insert(key, None);
-                }
-                Op::Get(key) => {
-                    read_keys.push(key.clone());
-                    let value = match writes.get(key) {
-                        Some(written) => written.cloned(),
-                        None => target.read_values(1, txn.get(key.clone())).await?,
-                    };
-
-                    let content = value.as_deref().unwrap_or_default();
-                    bytes += content.len();
-                    if bytes > limits::HTTP_TXN_RESULT_BYTES_MAX {
-                        return Err(result_too_large());
-                    }
-                    memory.grow(self.encoding.memory(key) + self.encoding.memory(content))?;
-                    values.push(value);
-                }
-            }
-        }
-
-        let outcome = Outcome { has_succeeded, values, ts: txn.start_ts() };
-        if writes.is_empty() {
-            return Ok(outcome);
-        }
-
-        // Lock the keys that were read, so that a concurrent write to them causes a conflict.
-        txn.lock_keys(read_keys).await?;
-        for (key, value) in writes {
-            match value {
-                Some(value) => txn.put(key.clone(), value.clone()).await?,
-                None => txn.delete(key.clone()).await?,
-            }
-        }
-        let ts = txn.commit().await?.expect("a write should have a commit timestamp");
-        Ok(Outcome { ts, ..outcome })
+        let start_ts = txn.start_ts();
+        let commit_ts = if branch.iter().any(Op::is_write) { txn.commit().await? } else { None };
+        Ok(Outcome {
+            has_succeeded: mismatch.is_none(),
+            results,
+            ts: commit_ts.unwrap_or(start_ts),
+        })
     }
 
-    /// Builds the response, with one result for each operation that ran.
-    pub(crate) fn response(&self, outcome: Outcome) -> Map<String, Value> {
-        let mut values = outcome.values.into_iter();
-        let results = self.branch(outcome.has_succeeded).iter().map(|op| match op {
-            Op::Put(..) => json!({ "put": {} }),
-            Op::Delete(_) => json!({ "delete": {} }),
-            Op::Get(key) => {
-                let mut pair = Map::new();
-                self.encoding.set(&mut pair, "key", Some(key));
-                self.encoding.set(&mut pair, "value", values.next().flatten().as_deref());
-                let mut result = Map::new();
-                result.insert("get".to_owned(), pair.into());
-                result.into()
-            }
-        });
-
-        let mut response = Map::new();
-        response.insert("succeeded".to_owned(), outcome.has_succeeded.into());
-        response.insert("results".to_owned(), results.collect());
-        response
-    }
-
-    fn branch(&self, has_succeeded: bool) -> &[Op] {
-        if has_succeeded { &self.success } else { &self.failure }
+    async fn begin(&self, target: &Target) -> client::Result<Transaction> {
+        // No latch covers a range, and a second attempt at a large one is costly.
+        let attempts = if self.ops().any(Op::is_range_deletion) { 1 } else { OPTIMISTIC_ATTEMPTS };
+        if target.conflicts >= attempts {
+            let mut txn = target.txn().begin_pessimistic().await?;
+            txn.make_serializable();
+            return Ok(txn);
+        }
+        target.txn().begin().await
     }
 }
 
-impl Relation {
-    fn holds(self, stored: Option<&Bytes>, given: Option<&Bytes>) -> bool {
-        let order = stored.zip(given).map(|(stored, given)| stored.cmp(given));
+impl Comparison {
+    fn key(&self) -> Option<&Bytes> {
         match self {
-            Relation::Equal => stored == given,
-            Relation::NotEqual => stored != given,
-            Relation::Less => order.is_some_and(|order| order.is_lt()),
-            Relation::Greater => order.is_some_and(|order| order.is_gt()),
+            Comparison::Key { key, .. } => Some(key),
+            Comparison::Range { .. } => None,
+        }
+    }
+}
+
+impl Operand {
+    /// Returns whether `stored` has `relation` to this operand.
+    pub(crate) fn holds(&self, relation: Relation, stored: Option<&VersionedPair>) -> bool {
+        let order = match (self, stored) {
+            (Operand::Value(None), None) => Some(Ordering::Equal),
+            (Operand::Value(Some(value)), Some(pair)) => Some(pair.value.cmp(value)),
+            (Operand::Value(_), _) => None,
+            (Operand::Version(version), _) => {
+                Some(stored.map_or(TimeStamp::ZERO, |pair| pair.version).cmp(version))
+            }
+        };
+        match relation {
+            Relation::Equal => order == Some(Ordering::Equal),
+            Relation::NotEqual => order != Some(Ordering::Equal),
+            Relation::Less => order == Some(Ordering::Less),
+            Relation::Greater => order == Some(Ordering::Greater),
         }
     }
 }
 
 impl Op {
-    fn key(&self) -> &Bytes {
-        let (Op::Get(key) | Op::Put(key, _) | Op::Delete(key)) = self;
-        key
+    /// Returns the key of an operation on one key.
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        match self {
+            Op::Get(key)
+            | Op::Put { key, .. }
+            | Op::Delete(key)
+            | Op::Add { key, .. }
+            | Op::SetTtl { key, .. } => Some(key),
+            Op::Scan(_) | Op::Count(_) | Op::DeleteRange(_) => None,
+        }
+    }
+
+    /// Returns the range of any other operation.
+    pub(crate) fn range(&self) -> Option<&KeyRange> {
+        match self {
+            Op::Scan(Scan { range, .. })
+            | Op::Count(range)
+            | Op::DeleteRange(DeleteRange { range, .. }) => Some(range),
+            Op::Get(_) | Op::Put { .. } | Op::Delete(_) | Op::Add { .. } | Op::SetTtl { .. } => {
+                None
+            }
+        }
+    }
+
+    pub(crate) fn is_range_deletion(&self) -> bool {
+        matches!(self, Op::DeleteRange(_))
+    }
+
+    fn is_write(&self) -> bool {
+        !matches!(self, Op::Get(_) | Op::Scan(_) | Op::Count(_))
     }
 }
 
-fn result_too_large() -> Failure {
-    let limit = limits::HTTP_TXN_RESULT_BYTES_MAX;
-    error::too_large(Code::InvalidRequest, "the result of the transaction", limit)
-        .with_cause("The values that the get operations return exceed the limit.")
-        .with_remedy("read fewer values in one transaction; nothing was written")
-        .into()
+impl OpResult {
+    /// Returns the name of the operation, and the fields of its result. `ts` is the timestamp of
+    /// the response, or `None` for raw keys.
+    pub(crate) fn into_json(
+        self,
+        target: &Target,
+        format: Format,
+        ts: Option<TimeStamp>,
+    ) -> (&'static str, Map<String, Value>) {
+        let field = |name: &str, value: Value| Map::from_iter([(name.to_owned(), value)]);
+        match self {
+            OpResult::Get(key, found) => {
+                ("get", format.pair(&key, found.as_ref(), ts.unwrap_or_default()))
+            }
+            OpResult::Put => ("put", Map::new()),
+            OpResult::Delete => ("delete", Map::new()),
+            OpResult::Add(sum) => {
+                let mut fields = Map::new();
+                format.encoding.set(&mut fields, "value", Some(sum.to_string().as_bytes()));
+                ("add", fields)
+            }
+            OpResult::SetTtl { is_found } => ("set_ttl", field("found", is_found.into())),
+            OpResult::Scan(page) => ("scan", page.into_json(target, format, ts)),
+            OpResult::Count(count) => ("count", field("count", count.into())),
+            OpResult::DeleteRange(Deleted { count, has_more }) => {
+                let mut fields = field("deleted", count.into());
+                fields.extend(has_more.map(|has_more| ("more".to_owned(), has_more.into())));
+                ("delete_range", fields)
+            }
+        }
+    }
+}
+
+impl Outcome {
+    /// Builds the fields `succeeded` and `results`.
+    pub(crate) fn into_json(self, target: &Target, format: Format) -> Map<String, Value> {
+        let results = self.results.into_iter().map(|result| {
+            let (name, fields) = result.into_json(target, format, Some(self.ts));
+            Value::from_iter([(name, fields)])
+        });
+
+        let mut response = Map::new();
+        response.insert("succeeded".to_owned(), self.has_succeeded.into());
+        response.insert("results".to_owned(), results.collect());
+        response
+    }
 }

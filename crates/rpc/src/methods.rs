@@ -281,7 +281,8 @@ pub(crate) fn is_streaming_rpc(path: &str) -> bool {
 pub(crate) fn is_data_api(path: &str) -> bool {
     let route = path.strip_prefix("/api/v1/");
     route.is_some_and(|route| {
-        matches!(route, "kv" | "scan" | "cas" | "txn") || route.starts_with("kv/")
+        ["kv", "scan", "count", "cas", "add", "set_ttl", "delete_range", "txn"].contains(&route)
+            || route.starts_with("kv/")
     })
 }
 

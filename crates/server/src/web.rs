@@ -7,7 +7,7 @@ use config::Config;
 use rpc::process::Process;
 use scheduler_server::web::PdService;
 use tokio::task::JoinSet;
-use types::{ClusterId, KeyMode};
+use types::{ClusterId, FeatureLevel, KeyMode, keyspace::DEFAULT_KEY_MODE};
 
 /// Builds the routes that a scheduler serves in addition to PD's API.
 pub(crate) fn mount(
@@ -46,5 +46,17 @@ impl data_api::Host for ApiHost {
     fn key_mode(&self) -> Option<KeyMode> {
         let mode = self.0.scheduler().inspect(|member| member.state().key_mode().ok()?.value);
         mode.ok()?
+    }
+
+    fn default_key_mode(&self, keyspace: u32) -> Option<KeyMode> {
+        let found = self.0.scheduler().inspect(|member| member.state().keyspace_by_id(keyspace));
+        match found.ok()?.ok()?.value.config.get(DEFAULT_KEY_MODE) {
+            Some(name) => KeyMode::from_short_name(name),
+            None => Some(KeyMode::Raw),
+        }
+    }
+
+    fn feature_level(&self) -> Option<FeatureLevel> {
+        self.0.scheduler().inspect(|member| member.state().level()).ok()
     }
 }

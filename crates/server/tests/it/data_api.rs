@@ -1,9 +1,12 @@
 //! Tests of the JSON API for keys and values. `authorization/data_api.rs` tests its roles.
 
 mod contract;
+mod counters;
+mod expiry;
 mod openapi;
 mod ranges;
 mod recipes;
+mod versions;
 pub(crate) mod watch;
 
 use std::time::Duration;
@@ -17,10 +20,10 @@ use testkit::{
     http::{http, http_with},
     patient,
 };
-use types::{ApiMode, Bytes, KeyRange, key, limits};
+use types::{ApiMode, Bytes, KeyMode, KeyRange, TimeStamp, key, limits};
 
 use crate::{
-    common::{Deadline, cluster_with, split_at, wait_for_voters},
+    common::{Deadline, cluster_with, metric, split_at, wait_for_voters},
     encrypted::config,
     members,
 };
@@ -52,6 +55,11 @@ fn put(key: &str, value: impl ToString) -> Value {
 
 fn get(key: &str) -> Value {
     json!({"get": {"key": key}})
+}
+
+/// Returns how many requests of the type `name` the store has served.
+async fn requests(server: &Server, name: &str) -> f64 {
+    metric(server, &format!("tikv_grpc_msg_duration_seconds_count{{type=\"{name}\"}}")).await
 }
 
 /// Follows the cursor of a scan to its end, and returns the keys of each page.
@@ -95,7 +103,7 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
 
         assert_eq!(api.send("PUT kv/a?mode=raw", "2").await.error(), "409 TK4101");
         assert_eq!(api.send("GET kv/a?mode=raw", "").await.error(), "409 TK4101");
-        assert_eq!(api.send("PUT kv/a?ttl=60", "2").await.error(), "409 TK4104");
+        assert_eq!(api.send("PUT kv/a?ttl=60&mode=raw", "2").await.error(), "409 TK4101");
     }
 }
 
@@ -103,7 +111,7 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
 async fn responses_carry_their_read_or_commit_timestamp() {
     let (server, api) = start(ApiMode::V2, |_| {}).await;
     let txns = client(&server).await.txn();
-    let value_at = async |ts| txns.snapshot(types::TimeStamp(ts)).get("a").await.unwrap();
+    let value_at = async |ts| txns.snapshot(TimeStamp(ts)).get("a").await.unwrap();
     let cas = json!({"key": "a", "expected": "1", "value": "2"}).to_string();
     let txn = json!({"success": [put("a", 3)]}).to_string();
 
@@ -126,17 +134,17 @@ async fn responses_carry_their_read_or_commit_timestamp() {
         }
         previous = value;
     }
-    assert!(!api.send("PUT kv/a", "raw").await.headers.contains_key("tinykv-timestamp"));
+    assert!(!api.send("PUT kv/a?mode=raw", "raw").await.headers.contains_key("tinykv-timestamp"));
 }
 
 #[tokio::test]
 async fn scan_takes_its_fields_from_the_url() {
-    let (_server, api) = start(ApiMode::V1, |_| {}).await;
+    let (_server, api) = start(ApiMode::V1Ttl, |_| {}).await;
     for key in ["a/~", "a/~~", "b"] {
         api.put(key, "1").await;
     }
 
-    let line = "GET scan?prefix=a%2F&mode=txn&limit=1&keys_only=True";
+    let line = "GET scan?prefix=a%2F&mode=raw&limit=1&keys_only=True";
     let first = api.send(line, "").await.json();
     assert_eq!(first, json!({"pairs": [{"key": "a/~"}], "cursor": "YS9+"}));
     let second = api.send(&format!("{line}&cursor=YS9+"), "").await.json();
@@ -174,6 +182,24 @@ async fn api_follows_a_cluster_that_holds_raw_keys() {
         let txn = json!({"success": [put("c", 1)]}).to_string();
         assert_eq!(api.send("POST txn", &txn).await.error(), txn_error);
         assert_eq!(api.send("POST txn?mode=txn", &txn).await.error(), txn_error);
+
+        for (line, body) in [
+            ("POST add", r#"{"key": "a"}"#),
+            ("POST set_ttl", r#"{"key": "a", "ttl": 60}"#),
+            ("POST cas", r#"{"key": "a", "version": null, "value": "3"}"#),
+            ("POST delete_range", r#"{"prefix": "a", "limit": 1}"#),
+            ("GET scan?versions=true", ""),
+            ("GET count?at=1", ""),
+            ("GET kv/a?at=1", ""),
+        ] {
+            assert_eq!(api.send(line, body).await.error(), txn_error, "{line}");
+        }
+        let expiring = api.send("PUT kv/b?ttl=3600", "2").await;
+        assert_eq!(expiring.status, if mode == ApiMode::V1 { 409 } else { 204 });
+
+        assert_eq!(api.post("count", json!({})).await, json!({"count": 2}));
+        assert_eq!(api.post("delete_range", json!({"prefix": "a"})).await, json!({"deleted": 1}));
+        assert_eq!(pages(&api, "scan", json!({})).await, ["b"]);
     }
 }
 
@@ -193,6 +219,8 @@ async fn keyspaces_and_key_modes_are_separate_and_raw_keys_expire() {
     }
     let app = client.with_keyspace("app").await.unwrap();
     assert_eq!(app.raw().get("a").await.unwrap().unwrap(), "keyspace=app&mode=raw");
+
+    client.set_default_key_mode("DEFAULT", KeyMode::Raw).await.unwrap();
     let problem = api.send("POST txn", "{}").await;
     assert!(problem.json()["try"].as_str().unwrap().contains("?mode=txn"));
 
@@ -203,7 +231,7 @@ async fn keyspaces_and_key_modes_are_separate_and_raw_keys_expire() {
         let ttl = response.headers.get("tinykv-ttl").map(|ttl| ttl.parse::<u64>().unwrap());
         assert_eq!(ttl.map(|ttl| (3000..=3601).contains(&ttl)), expires.then_some(true), "{key}");
     }
-    assert_eq!(api.send("PUT kv/b?ttl=60&mode=txn", "1").await.error(), "409 TK4109");
+
     // The keyspace prefix counts towards the key size, as it does over gRPC.
     let longest = "k".repeat(limits::KEY_BYTES_MAX - 4);
     for query in ["", "?mode=txn"] {
@@ -324,6 +352,31 @@ async fn large_values_respect_the_limits() {
     let txn = json!({"success": [put("c", 1), get("a"), get("a"), get("a")]});
     assert_eq!(api.send("POST txn", txn.to_string()).await.error(), "413 TK4108");
     assert_eq!(api.get("c").await, None);
+    let scans = json!({"success": vec![json!({"scan": {}}); 3]});
+    assert_eq!(api.send("POST txn", scans.to_string()).await.error(), "413 TK4108");
+
+    // These values do not fit into one batch.
+    api.put("a2", &value).await;
+    api.put("a3", &value).await;
+    let exists = ["a", "a2", "a3"].map(|key| json!({"key": key, "op": "greater", "version": 0}));
+    let txn = json!({"compare": exists, "success": [put("c", 1)]});
+    assert_eq!(api.post("txn", txn).await["succeeded"], true);
+}
+
+#[tokio::test]
+async fn gets_and_pages_take_few_requests() {
+    let (server, api) = start(ApiMode::V1, |_| {}).await;
+    let keys: Vec<String> = (0..100).rev().map(|n| format!("k/{n:02}")).collect();
+    api.post("txn", json!({"success": Vec::from_iter(keys.iter().map(|key| put(key, key)))})).await;
+
+    let gets = json!({"success": Vec::from_iter(keys.iter().map(|key| get(key)))});
+    let results = api.post("txn", gets).await["results"].take();
+    let values = results.as_array().unwrap().iter().map(|result| &result["get"]["value"]);
+    assert!(values.eq(&keys));
+    assert_eq!(requests(&server, "kv_batch_get").await, 1.0);
+
+    assert_eq!(api.post("scan", json!({})).await["pairs"].as_array().unwrap().len(), 100);
+    assert_eq!(requests(&server, "kv_scan").await, 1.0);
 }
 
 #[tokio::test]
@@ -448,6 +501,21 @@ async fn compared_keys_are_free_of_write_skew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn transactions_that_only_compare_a_key_need_one_attempt_each() {
+    let (server, apis) = start_two(ApiMode::V1).await;
+    apis[0].put("open", "yes").await;
+    let before = requests(&server, "kv_prewrite").await;
+
+    let order = |n: usize| {
+        let compare = json!([{"key": "open", "value": "yes"}]);
+        let txn = json!({"compare": compare, "success": [put(&format!("orders/{n}"), n)]});
+        apis[n % 2].post("txn?timeout_ms=60000", txn)
+    };
+    assert!(join_all((0..30).map(order)).await.iter().all(|it| it["succeeded"] == true));
+    assert_eq!(requests(&server, "kv_prewrite").await - before, 30.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn followers_serve_the_api_across_a_failover() {
     let mut schedulers = Vec::new();
     let mut endpoints: Vec<String> = Vec::new();
@@ -516,26 +584,46 @@ async fn web_pages_reach_no_route_of_any_member_or_store() {
 }
 
 #[tokio::test]
-async fn request_without_a_mode_fails_rather_than_miss_a_transactional_key() {
-    let (_server, api) = start(ApiMode::V2, |_| {}).await;
-    api.put("a/1?mode=txn", "txn").await;
-    api.put("a/2", "raw").await;
+async fn request_without_a_mode_follows_the_default_and_misses_no_key_of_the_other_kind() {
+    let (server, api) = start(ApiMode::V2, |_| {}).await;
+    let client = client(&server).await;
+    for (default, prefix) in [(KeyMode::Txn, "a/"), (KeyMode::Raw, "b/"), (KeyMode::Txn, "c/")] {
+        client.set_default_key_mode("DEFAULT", default).await.unwrap();
+        let [used, other] = [default, default.other()].map(KeyMode::short_name);
+        api.put(&format!("{prefix}1?mode={other}"), "").await;
+        api.put(&format!("{prefix}2"), "").await;
 
-    for (line, body) in [
-        ("GET kv/a/1", ""),
-        ("PUT kv/a/1", "raw"),
-        ("DELETE kv/a/1", ""),
-        ("POST cas", r#"{"key": "a/1", "expected": null, "value": "raw"}"#),
-        ("GET scan?prefix=a/", ""),
-        ("POST scan", "{}"),
-        ("GET watch?prefix=a/&once=true", ""),
-    ] {
-        assert_eq!(api.send(line, body).await.error(), "409 TK4101", "{line}");
+        for (line, body) in [
+            ("GET kv/*1", ""),
+            ("PUT kv/*1", ""),
+            ("DELETE kv/*1", ""),
+            ("POST cas", r#"{"key": "*1", "expected": null, "value": ""}"#),
+            ("POST add", r#"{"key": "*1"}"#),
+            ("POST delete_range", r#"{"prefix": "*"}"#),
+            ("GET scan?prefix=*", ""),
+            ("GET count?prefix=*", ""),
+            ("POST scan", "{}"),
+            ("GET watch?prefix=*&once=true", ""),
+        ] {
+            let response = api.send(&line.replace('*', prefix), body.replace('*', prefix)).await;
+            assert_eq!(response.error(), "409 TK4101", "{used}: {line}");
+        }
+
+        for (query, range, key) in [
+            (format!("?mode={other}"), "", 1),
+            (format!("?mode={used}"), "", 2),
+            (String::new(), "2", 2),
+        ] {
+            let scan = json!({"prefix": format!("{prefix}{range}")});
+            assert_eq!(
+                pages(&api, &format!("scan{query}"), scan).await,
+                [format!("{prefix}{key}")]
+            );
+        }
+        assert_eq!(api.get("none").await, None);
+
+        // Where raw keys are the default, a TTL has always meant a raw key.
+        let expiring = api.send(&format!("PUT kv/{prefix}1?ttl=60"), "").await;
+        assert_eq!(expiring.status, if default == KeyMode::Raw { 204 } else { 409 });
     }
-
-    assert_eq!(pages(&api, "scan?mode=raw", json!({})).await, ["a/2"]);
-    assert_eq!(pages(&api, "scan?mode=txn", json!({})).await, ["a/1"]);
-    assert_eq!(pages(&api, "scan", json!({"prefix": "a/2"})).await, ["a/2"]);
-    assert_eq!(api.get("a/1?mode=raw").await, None);
-    assert_eq!(api.get("b").await, None);
 }

@@ -30,6 +30,7 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     let put = |key| json!([{"put": {"key": key, "value": "v"}}]);
     let compare = |key| json!([{"key": key, "value": null}]);
     let range = |prefix| json!([{"prefix": prefix, "digest": "pAAAAAAAAAAAAAAAAAAAAAA"}]);
+    let on = |name: &str, prefix| json!([{ name: {"prefix": prefix} }]);
     let cas = |key| json!({"key": key, "expected": null, "value": "v"});
     // Each row ends with whether the request is served for `orders` and for `reports`.
     let both = [true, true];
@@ -61,6 +62,24 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
         ("POST txn", json!({"success": op("get", foreign)}), neither),
         ("POST txn", json!({"success": put(own), "failure": put(foreign)}), neither),
         ("POST txn", json!({"failure": op("delete", foreign)}), neither),
+        ("POST count", json!({"prefix": "orders/"}), both),
+        ("POST count", json!({"prefix": "orders"}), neither),
+        ("POST add", json!({"key": "orders/n"}), writer),
+        ("POST add", json!({"key": foreign}), neither),
+        ("POST set_ttl", json!({"key": own, "ttl": null}), writer),
+        ("POST set_ttl", json!({"key": foreign, "ttl": 1}), neither),
+        ("POST txn", json!({"success": op("add", "orders/n")}), writer),
+        ("POST txn", json!({"failure": op("add", foreign)}), neither),
+        ("POST txn", json!({"failure": [{"set_ttl": {"key": own, "ttl": 1}}]}), writer),
+        ("POST txn", json!({"success": on("scan", "orders/")}), both),
+        ("POST txn", json!({"failure": on("scan", "o")}), neither),
+        ("POST txn", json!({"success": on("count", "orders/")}), both),
+        ("POST txn", json!({"success": on("count", "")}), neither),
+        ("POST txn", json!({"success": on("delete_range", "orders/")}), writer),
+        ("POST txn", json!({"failure": on("delete_range", "o")}), neither),
+        ("POST delete_range", json!({"prefix": "orders/"}), writer),
+        ("POST delete_range", json!({"start": "orders/"}), neither),
+        ("POST delete_range", json!({"all": true}), neither),
     ];
     for query in ["mode=raw", "mode=txn", "keyspace=app&mode=raw", "keyspace=app&mode=txn"] {
         let request = async |security: &Security, line: &str, body: &str| {
@@ -74,8 +93,9 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
             for (caller, is_allowed) in [&orders, &reports].into_iter().zip(allowed) {
                 let response = request(caller, line, &body.to_string()).await;
                 let context = format!("{line}?{query} {body}: {}", response.body);
+                let needs_txn = ["POST txn", "POST add", "POST set_ttl"].contains(line);
                 match is_allowed {
-                    true if *line == "POST txn" && query.ends_with("raw") => {
+                    true if needs_txn && query.ends_with("raw") => {
                         assert_eq!(response.status, 409, "{context}");
                     }
                     true => assert!(response.is_success(), "{context}"),
@@ -91,8 +111,13 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     }
 
     for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {
-        let line = format!("GET /api/v1/scan?prefix={prefix}&mode=raw");
-        assert_eq!(send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap().status, status);
+        for route in ["scan", "count"] {
+            let line = format!("GET /api/v1/{route}?prefix={prefix}&mode=raw");
+            assert_eq!(
+                send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap().status,
+                status
+            );
+        }
     }
 }
 

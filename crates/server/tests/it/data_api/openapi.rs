@@ -17,15 +17,20 @@ use super::{
 use crate::{authorization::routes, common::cluster, members};
 
 /// One valid request for each operation on keys. `KEY` stands for the key.
-const OPERATIONS: [(&str, &str); 8] = [
+const OPERATIONS: [(&str, &str); 13] = [
     ("PUT kv/KEY?mode=raw&", "value"),
-    ("GET kv/KEY?", ""),
+    ("GET kv/KEY?mode=raw&", ""),
     ("DELETE kv/KEY?mode=raw&", ""),
     ("GET scan?prefix=KEY&", ""),
-    ("GET watch?prefix=KEY&once=true&", ""),
-    ("POST scan?", r#"{"prefix": "KEY"}"#),
+    ("GET watch?prefix=KEY&once=true&mode=txn&", ""),
+    ("POST scan?mode=txn&", r#"{"prefix": "KEY"}"#),
     ("POST cas?mode=raw&", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
     ("POST txn?mode=txn&", r#"{"success": [{"put": {"key": "KEY", "value": "v"}}]}"#),
+    ("GET count?prefix=KEY&mode=raw&", ""),
+    ("POST count?mode=txn&", r#"{"prefix": "KEY"}"#),
+    ("POST add?mode=txn&", r#"{"key": "KEY/n"}"#),
+    ("POST set_ttl?mode=txn&", r#"{"key": "KEY/n", "ttl": 3600}"#),
+    ("POST delete_range?mode=raw&", r#"{"prefix": "KEY/"}"#),
 ];
 
 /// Sends every operation at once. Returns `ok` or the error of each, in order.
@@ -75,12 +80,12 @@ async fn every_documented_status_occurs() {
     assert_eq!(api.send("GET openapi.json", "").await.json(), *DOCUMENT);
 
     let foreign = "Origin: http://other.example\r\n";
-    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 8]);
+    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; OPERATIONS.len()]);
     assert_eq!(api.send_with("GET openapi.json", foreign, b"").await.status, 403);
-    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 8]);
-    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 8]);
+    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; OPERATIONS.len()]);
+    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; OPERATIONS.len()]);
     let long_key = "k".repeat(2 * limits::KEY_BYTES_MAX);
-    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 8]);
+    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; OPERATIONS.len()]);
 
     // A store enforces a safe point only once GC has removed a version.
     api.put("KEY?mode=txn", "overwritten").await;
@@ -90,19 +95,36 @@ async fn every_documented_status_occurs() {
         api.send("GET watch?mode=txn&since=1&once=true", "").await.status
     };
     testkit::eventually("the store knows the safe point", resume, |status| *status == 410).await;
+    for (line, body) in [
+        ("GET kv/KEY?at=1&", ""),
+        ("GET scan?at=1&", ""),
+        ("GET count?at=1&", ""),
+        ("POST scan?", r#"{"cursor": "/2N1cnNvcgAAAAAAAAAB"}"#),
+        ("POST count?", r#"{"at": 1}"#),
+    ] {
+        let response = api.send(&format!("{line}mode=txn"), body).await;
+        assert_eq!(response.error(), "410 TK4115", "{line}");
+        assert!(response.json()["try"].as_str().unwrap().contains("at=now"));
+    }
 
     // The writes reach the relay, so the server cannot know that the store never gets them.
     freeze.send_replace(true);
     let outcomes = send_all(&api, "a", "timeout_ms=1000", "").await;
-    let [put, get, delete, get_scan, watch, scan, cas, txn] = &outcomes[..] else { unreachable!() };
-    assert_eq!([put, delete, cas, txn], ["504 TK5009"; 4]);
-    assert!(
-        [get, get_scan, watch, scan].iter().all(|read| read.starts_with("503")),
-        "{outcomes:?}"
-    );
+    for ((line, _), outcome) in OPERATIONS.iter().zip(&outcomes) {
+        // The other writes fail at a read or a lock, before they can have an effect.
+        let has_written =
+            ["PUT", "DELETE", "POST cas", "POST txn"].iter().any(|it| line.starts_with(it));
+        assert!(
+            outcome.starts_with(if has_written { "504 TK5009" } else { "503" }),
+            "{outcomes:?}"
+        );
+    }
 
     let (v1, _) = start(ApiMode::V1, |_| {}).await;
-    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 8]);
+    assert_eq!(
+        send_all(&api.at(&v1), "a", "keyspace=a", "").await,
+        ["409 TK4102"; OPERATIONS.len()]
+    );
 
     let no_stores = members::start("127.0.0.1:0", |config| config.http.data_api = true).await;
     let no_stores = no_stores.unwrap();
@@ -111,7 +133,7 @@ async fn every_documented_status_occurs() {
     no_stores.shutdown(Duration::ZERO).await;
 
     let disabled = cluster(ApiMode::V1).await;
-    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 8]);
+    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; OPERATIONS.len()]);
     let problem = api.at(&disabled).send("GET openapi.json", "").await.json();
     assert!(problem["try"].as_str().unwrap().contains("http.data-api=true"), "{problem}");
 
@@ -159,14 +181,36 @@ async fn bodies_that_the_document_forbids_are_rejected() {
         ("Txn", json!({"compare": [{"op": "less", "digest": digest}]})),
         ("Txn", json!({"success": [{}]})),
         ("Txn", json!({"success": [{"get": {"key": "a"}, "delete": {"key": "a"}}]})),
-        ("Txn", json!({"failure": [{"put": {"key": "a", "value": "v", "ttl": 1}}]})),
+        ("Txn", json!({"failure": [{"put": {"key": "a", "value": "v", "ttl": 0}}]})),
+        ("Txn", json!({"compare": [{"key": "a", "value": null, "version": null}]})),
+        ("Txn", json!({"compare": [{"version": null, "digest": digest}]})),
+        ("Txn", json!({"success": [{"scan": {"cursor": "YQ=="}}]})),
+        ("Txn", json!({"success": [{"delete_range": {"prefix": ""}}]})),
+        ("Txn", json!({"success": [{"delete_range": {"prefix": "a", "limit": 1}}]})),
+        ("Txn", json!({"success": [{"count": {"end": "a"}}], "encoding": "base64"})),
+        ("Cas", json!({"key": "a", "expected": null, "version": "1", "value": "v"})),
+        ("Cas", json!({"key": "a", "version": -1, "value": "v"})),
+        ("Cas", json!({"key": "a", "version": "+1", "value": "v"})),
+        ("Scan", json!({"at": 0})),
+        ("Scan", json!({"limit": null})),
+        ("Count", json!({"at": "yesterday"})),
+        ("Count", json!({"limit": 1})),
+        ("Add", json!({"key": "a", "delta": 0.5})),
+        ("Add", json!({"key": "a", "delta": null})),
+        ("Add", json!({"key": "a", "delta": "one"})),
+        ("SetTtl", json!({"key": "a"})),
+        ("SetTtl", json!({"key": "a", "ttl": 1_u64 << 32})),
+        ("DeleteRange", json!({})),
+        ("DeleteRange", json!({"prefix": "", "all": false})),
+        ("DeleteRange", json!({"prefix": "a", "limit": limits::HTTP_DELETE_KEYS_MAX + 1})),
         ("Txn", json!({"success": vec![&get; limits::HTTP_TXN_OPS_MAX + 1]})),
     ] {
         assert!(
             validate(&format!("/components/schemas/{schema}Request"), &body).is_err(),
             "{body}"
         );
-        let response = api.send(&format!("POST {}", schema.to_lowercase()), body.to_string()).await;
+        let route = schema.replace("Ttl", "_ttl").replace("Range", "_range").to_lowercase();
+        let response = api.send(&format!("POST {route}"), body.to_string()).await;
         assert_eq!(response.error(), "400 TK4108", "{body}");
     }
 
@@ -181,6 +225,13 @@ async fn bodies_that_the_document_forbids_are_rejected() {
         ("POST scan", br#"{"prefix": "a", "prefix": "b"}"#, "400 TK4108"),
         ("GET kv/", b"", "400 TK4108"),
         ("GET kv/100%", b"", "400 TK4108"),
+        ("POST add", br#"{"key": "a", "delta": 9223372036854775808}"#, "400 TK4108"),
+        ("POST count", br#"{"at": 4.6e17}"#, "400 TK4108"),
+        ("POST delete_range", b"", "400 TK4108"),
+        ("POST delete_range", br#"{"start": "b", "end": "a"}"#, "400 TK4108"),
+        ("POST scan?at=1", b"", "400 TK4108"),
+        ("PUT kv/a?at=1", b"", "400 TK4108"),
+        ("PUT kv/a?ttl=0", b"", "400 TK4108"),
         ("GET kv/a?ttl=1", b"", "400 TK4108"),
         ("GET kv/a?timeout_ms=0", b"", "400 TK4108"),
         ("GET keys", b"", "404 TK4108"),

@@ -75,6 +75,7 @@ async fn watch_from_the_first_page_delivers_the_writes_that_a_paged_scan_has_mis
 
     let first = api.send("GET scan?limit=1", "").await;
     api.put("a", "new").await;
+    api.put("b", "new").await;
     let second = api.post("scan", json!({"cursor": first.json()["cursor"]})).await;
     assert_eq!(second["pairs"], json!([{"key": "b", "value": "old"}]));
 
