@@ -34,7 +34,7 @@ transfer='{
 call "$api/txn" -d "$transfer"
 call "$api/txn" -d "$transfer"
 
-echo '# Scan a prefix, one key per page.'
+echo '# Scan a prefix, one key per page. All pages are one snapshot.'
 cursor=null
 while :; do
     page=$(call "$api/scan" -d '{"prefix": "accounts/", "limit": 1, "cursor": '"$cursor"'}')
@@ -42,6 +42,14 @@ while :; do
     cursor=$(echo "$page" | sed -E 's/.*"cursor":(null|"[^"]*").*/\1/')
     [ "$cursor" != null ] || break
 done
+
+echo '# Count a request in a window that ends after an hour, and write a login that expires.'
+call "$api/add" -d '{"key": "limits/ada", "ttl": 3600}'
+call -X PUT "$api/kv/limits/login?ttl=3600" -d ada
+
+echo '# Count the keys of a prefix, and delete them.'
+call "$api/count?prefix=limits/"
+call "$api/delete_range" -d '{"prefix": "limits/"}'
 
 echo '# Store binary data under a binary key, and read it back in base64.'
 printf '\000\377' | call -X PUT "$api/kv/%FF%00" --data-binary @-

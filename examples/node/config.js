@@ -15,7 +15,7 @@ const API = `http://${process.argv[2] ?? "127.0.0.1:2379"}/api/v1`;
  * @returns {Promise<{body: any, ts: string}>}
  */
 async function post(operation, request) {
-  const url = `${API}/${operation}?mode=txn`;
+  const url = `${API}/${operation}`;
   const response = await fetch(url, { method: "POST", body: JSON.stringify(request) });
   if (!response.ok) throw new Error(await response.text());
 
@@ -24,7 +24,7 @@ async function post(operation, request) {
 }
 
 /**
- * Returns the values under `prefix`, and the timestamp of the first page.
+ * Returns the values under `prefix`, and the timestamp of their snapshot.
  * @param {string} prefix
  * @returns {Promise<{values: Map<string, string>, since: string}>}
  */
@@ -50,7 +50,7 @@ async function list(prefix) {
 async function* watch(prefix, since) {
   for (; ; await sleep(1000)) {
     try {
-      const query = new URLSearchParams({ prefix, since, mode: "txn" });
+      const query = new URLSearchParams({ prefix, since });
       const response = await fetch(`${API}/watch?${query}`);
       if (response.status === 503) {
         console.error(`reconnecting: ${await response.text()}`);
