@@ -15,7 +15,7 @@ use engine::Snapshot;
 use raft_log::RaftLog;
 use types::{
     KeyMode, KeyRange, TimeStamp,
-    changes::{Change, Digest, Limits, Outcome, Page, Poll, Position, Request},
+    changes::{Digest, Limits, Outcome, Page, Poll, Position, Request},
     marks::sometimes,
 };
 
@@ -109,7 +109,9 @@ impl PageReader<'_> {
                 self.versions_from_log(*position, path)?
             }
             (KeyMode::Raw, Some((_, path))) => self.raw_from_log(path)?.into(),
-            (KeyMode::Raw, None) if !self.poll.with_contents => FromLog::Page(self.empty_page()),
+            (KeyMode::Raw, None) if !self.poll.with_contents => {
+                FromLog::Page(self.empty_page().into())
+            }
             _ => FromLog::NeedsScan,
         };
 
@@ -117,7 +119,7 @@ impl PageReader<'_> {
             FromLog::Page(page) => {
                 sometimes!("feed: page is read from the log");
                 self.budget.used.log_pages += 1;
-                page
+                *page
             }
             // The digest at `since` does not cover the erased versions. Changing it makes consumers
             // reset the range.
@@ -133,7 +135,7 @@ impl PageReader<'_> {
             }
             FromLog::NeedsScan => return Ok(Outcome::NeedsScan),
         };
-        self.budget.used.sent_bytes += page.changes.iter().map(Change::size).sum::<usize>() as u64;
+        self.budget.used.sent_bytes += page.size() as u64;
         Ok(Outcome::Page(page))
     }
 

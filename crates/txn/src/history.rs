@@ -1,7 +1,10 @@
 //! Reads committed versions and their digests for the change feed.
 //!
-//! A put contributes a hash to the digest for as long as it is the key's visible version. GC never
+//! A put contributes a hash to the digest for as long as it is the key's live version. GC never
 //! removes such a version, so the digest of the past changes only if records are deleted or replaced.
+//!
+//! A put that is still the key's newest version at its deadline is followed by a deletion at that
+//! timestamp, which has no record. A put that appears at or after its deadline is only a deletion.
 //!
 //! The feed reads like a backup: an ingested version appears at its ingest timestamp, unless a newer
 //! version hides it by then.
@@ -9,13 +12,13 @@
 use engine::{ColumnFamily, Iter, Snapshot};
 use types::{
     Bytes, Cf, KeyRange, TimeStamp,
-    changes::{BlockingLock, Change, Digest, Limits, Page, Poll},
+    changes::{BlockingLock, Change, Digest, Expiry, Limits, Page, Poll},
     marks::sometimes,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
-    Key, Read, Reader, Write, WriteKind,
+    Key, Read, Reader, Write,
     cursor::{is_at, open_iter, skip_versions, split_write_key},
     error::Result,
     layout::stored_range,
@@ -30,8 +33,13 @@ const STEPS_MAX: usize = 16;
 /// The maximum number of locks that one poll reports. With the largest keys, they fill one page.
 const LOCKS_MAX: usize = 256;
 
-/// A put or delete record, with the timestamp from which it is visible.
-type Version = (TimeStamp, Write);
+/// A put or a deletion.
+struct Version {
+    /// The timestamp from which the version is visible.
+    ts: TimeStamp,
+    /// The record of a put that is live at `ts`.
+    put: Option<Write>,
+}
 
 /// The versions of one key that a scan needs.
 #[derive(Default)]
@@ -59,15 +67,15 @@ pub fn visible_from<V>(commit_ts: TimeStamp, write: &Write<V>) -> TimeStamp {
     commit_ts.max(write.ingest_ts().unwrap_or_default())
 }
 
-/// Returns the version of `key` that became visible at `ts`, and its effect on the digest. `ts` must
-/// not be zero.
+/// Returns the commit or the expiry of `key` that took effect at `ts`, and its effect on the digest.
+/// `ts` must not be zero.
 pub fn version_at(
     snapshot: &dyn Snapshot,
     key: &Key,
     ts: TimeStamp,
 ) -> Result<Option<(Change, Digest)>> {
     let mut reader = Reader::new(snapshot);
-    let Some(version) = visible_at(&mut reader, key, ts)?.filter(|(from, _)| *from == ts) else {
+    let Some(version) = visible_at(&mut reader, key, ts)?.filter(|it| it.ts == ts) else {
         return Ok(None);
     };
     let previous = visible_at(&mut reader, key, TimeStamp(ts.0 - 1))?;
@@ -138,6 +146,41 @@ pub fn check_locks(
     Ok((until, blocking))
 }
 
+impl Version {
+    fn new((commit_ts, write): (TimeStamp, Write)) -> Version {
+        let ts = visible_from(commit_ts, &write);
+        Version { ts, put: write.is_live_at(ts).then_some(write) }
+    }
+
+    /// Returns the deletion that ends this version, unless a newer version ends it first.
+    fn expiry(&self) -> Option<Version> {
+        let deadline = self.put.as_ref()?.deadline.filter(|it| !it.is_suspended())?;
+        Some(Version { ts: deadline.ts(), put: None })
+    }
+
+    /// Returns this version, or its expiry if that is at or below `ts`.
+    fn at(self, ts: TimeStamp) -> Version {
+        self.expiry().filter(|expiry| expiry.ts <= ts).unwrap_or(self)
+    }
+}
+
+impl History {
+    /// Adds the expiries up to `until` to a history of commits.
+    fn with_expiries(self, since: TimeStamp, until: TimeStamp) -> History {
+        let base = self.base.map(|base| base.at(since));
+        let mut expiry = base.as_ref().and_then(Version::expiry);
+
+        let mut later = Vec::with_capacity(self.later.len());
+        for version in self.later {
+            later.extend(expiry.filter(|expiry| expiry.ts < version.ts));
+            expiry = version.expiry();
+            later.push(version);
+        }
+        later.extend(expiry.filter(|expiry| expiry.ts <= until));
+        History { newest_ts: self.newest_ts, base, later }
+    }
+}
+
 impl Scan<'_> {
     fn is_full(&self) -> bool {
         self.bytes >= self.limits.page_bytes || self.records >= self.limits.scan_records
@@ -146,12 +189,13 @@ impl Scan<'_> {
     /// Adds the key whose newest record `records` is at. Returns false if the key does not fit.
     fn add_key(&mut self, records: &mut dyn Iter, key: &Key) -> Result<bool> {
         let is_first = self.records == 0;
-        let History { newest_ts, base, later } = self.read_history(records, key)?;
+        let History { newest_ts, base, later } =
+            self.read_history(records, key)?.with_expiries(self.poll.since, self.page.until);
 
         let mut changes = Vec::new();
         if let Some(base) = &base
             && self.poll.with_contents
-            && base.1.kind == WriteKind::Put
+            && base.put.is_some()
         {
             changes.push(self.load(key, base)?);
         }
@@ -172,8 +216,15 @@ impl Scan<'_> {
                 return Ok(false);
             }
             sometimes!("feed: the versions of one key exceed a page");
-            self.page.until = later[loaded - 1].0;
+            self.page.until = later[loaded - 1].ts;
             self.page.has_more = true;
+        }
+
+        // The consumer takes the deadline of any other key from its last change.
+        if changes.is_empty()
+            && let Some(expiry) = base.as_ref().and_then(Version::expiry)
+        {
+            self.list(key, expiry.ts)?;
         }
 
         let page = &mut *self.page;
@@ -190,27 +241,42 @@ impl Scan<'_> {
         Ok(change)
     }
 
+    /// Reports that an unchanged key expires at `ts`.
+    fn list(&mut self, key: &Key, ts: TimeStamp) -> Result<()> {
+        if ts >= self.poll.list_below {
+            self.page.horizon = self.page.horizon.min(ts);
+            return Ok(());
+        }
+
+        let expiry = Expiry { key: key.user().clone(), ts };
+        self.snapshot.add_response_bytes(expiry.size())?;
+        self.bytes += expiry.size();
+        self.page.expiries.push(expiry);
+        Ok(())
+    }
+
     fn read_history(&mut self, records: &mut dyn Iter, key: &Key) -> Result<History> {
         let mut history = History::default();
         let mut steps = 0;
         let mut hidden_from = TimeStamp::MAX;
-        while let Some((ts, write)) = current_record(records, is_at(records, key.encoded()))? {
+        while let Some((commit_ts, write)) = current_record(records, is_at(records, key.encoded()))?
+        {
             self.records += 1;
             steps += 1;
             if steps > STEPS_MAX {
                 return self.read_long_history(key);
             }
 
-            let ts = visible_from(ts, &write);
+            let ts = visible_from(commit_ts, &write);
             if write.is_change() && ts < hidden_from {
                 hidden_from = ts;
                 history.newest_ts = history.newest_ts.max(ts);
                 if ts <= self.poll.since {
-                    history.base = Some((ts, write));
+                    history.base = Some(Version::new((commit_ts, write)));
                     break;
                 }
                 if ts <= self.page.until {
-                    history.later.push((ts, write));
+                    history.later.push(Version::new((commit_ts, write)));
                 }
             }
             records.next()?;
@@ -222,7 +288,7 @@ impl Scan<'_> {
     /// Reads a history from `since` upwards, so that the cost does not depend on its length.
     fn read_long_history(&mut self, key: &Key) -> Result<History> {
         let mut reader = Reader::new(self.snapshot);
-        let newest = visible_at(&mut reader, key, TimeStamp::MAX)?;
+        let newest = reader.change_for(key, &backup_read(TimeStamp::MAX))?.map(Version::new);
         let base = reader.change_for(key, &backup_read(self.poll.since))?;
 
         // A version that was ingested after `since` can be anywhere above the base.
@@ -242,8 +308,10 @@ impl Scan<'_> {
                 continue;
             }
 
-            let size = Change::OVERHEAD_BYTES + write.short_value.as_ref().map_or(0, Bytes::len);
-            later.push((ts, write));
+            let version = Version::new((commit_ts, write));
+            let value = version.put.as_ref().and_then(|put| put.short_value.as_ref());
+            let size = Change::OVERHEAD_BYTES + value.map_or(0, Bytes::len);
+            later.push(version);
             // This version cannot fit, which tells the caller that the page is incomplete.
             if bytes >= self.limits.page_bytes {
                 break;
@@ -251,8 +319,8 @@ impl Scan<'_> {
             bytes += size;
         }
 
-        let newest_ts = newest.map(|(ts, _)| ts).unwrap_or_default();
-        Ok(History { newest_ts, base: base.map(to_version), later })
+        let newest_ts = newest.map(|newest| newest.ts).unwrap_or_default();
+        Ok(History { newest_ts, base: base.map(Version::new), later })
     }
 }
 
@@ -261,18 +329,15 @@ fn backup_read(ts: TimeStamp) -> Read<'static> {
 }
 
 fn visible_at(reader: &mut Reader<'_>, key: &Key, ts: TimeStamp) -> Result<Option<Version>> {
-    Ok(reader.change_for(key, &backup_read(ts))?.map(to_version))
+    Ok(reader.change_for(key, &backup_read(ts))?.map(|record| Version::new(record).at(ts)))
 }
 
-fn to_version((commit_ts, write): (TimeStamp, Write)) -> Version {
-    (visible_from(commit_ts, &write), write)
-}
-
-fn load_change(snapshot: &dyn Snapshot, key: &Key, (ts, write): &Version) -> Result<Change> {
+fn load_change(snapshot: &dyn Snapshot, key: &Key, version: &Version) -> Result<Change> {
     let mut change = Change::new(key.user().clone(), None);
-    change.commit_ts = *ts;
-    if write.kind == WriteKind::Put {
-        change.value = Some(load_value(snapshot, key, write.short_value.clone(), write.start_ts)?);
+    change.commit_ts = version.ts;
+    if let Some(put) = &version.put {
+        change.value = Some(load_value(snapshot, key, put.short_value.clone(), put.start_ts)?);
+        change.set_deadline(put.deadline);
     }
     snapshot.add_response_bytes(change.size())?;
     Ok(change)
@@ -281,8 +346,8 @@ fn load_change(snapshot: &dyn Snapshot, key: &Key, (ts, write): &Version) -> Res
 /// Returns a visible version's part of the digest. Saved cursors depend on this function.
 fn hash(key: &Key, version: Option<&Version>) -> Digest {
     match version {
-        Some((ts, write)) if write.kind == WriteKind::Put => {
-            let parts = [&key.user()[..], &ts.0.to_be_bytes(), &write.start_ts.0.to_be_bytes()];
+        Some(Version { ts, put: Some(put) }) => {
+            let parts = [&key.user()[..], &ts.0.to_be_bytes(), &put.start_ts.0.to_be_bytes()];
             Digest(xxh3_128(&parts.concat()))
         }
         _ => Digest::default(),

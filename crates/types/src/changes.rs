@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    Bytes, Cf, ClusterId, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
+    Bytes, Cf, ClusterId, Deadline, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
     codec::{DecodeError, Reader, Writer},
 };
 
@@ -27,18 +27,30 @@ pub struct Change {
     /// contents of a reset have the reset's timestamp. It is zero for a raw key.
     pub ts: TimeStamp,
     /// The version's commit timestamp, or zero for a raw key. An ingested version counts as
-    /// committed at the time of the ingest, as it does for a backup.
+    /// committed at the time of the ingest, as it does for a backup. The deletion of an expired
+    /// key has the timestamp of its deadline.
     pub commit_ts: TimeStamp,
-    /// The expiry time of a raw key in Unix milliseconds, if it has one.
+    /// The key's expiry time in Unix milliseconds, if it has one.
     pub expire_at_ms: Option<u64>,
+    /// The deadline of a transactional put. Unlike `expire_at_ms`, it shows whether it is suspended.
+    pub deadline: Option<Deadline>,
     /// The version's effect on the digest. It is `None` for a raw key and for the contents of a
     /// reset.
     #[doc(hidden)]
     pub delta: Option<Digest>,
 }
 
-/// The sum of the hashes of the versions that are visible in a key range. The digests of disjoint
-/// ranges add up.
+/// A transactional key that expires at `ts`, unless it is written first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// The key.
+    pub key: Bytes,
+    /// The timestamp of the key's deadline.
+    pub ts: TimeStamp,
+}
+
+/// The sum of the hashes of the puts that are live in a key range. The digests of disjoint ranges
+/// add up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest(pub u128);
 
@@ -114,6 +126,13 @@ pub struct Poll {
     pub follows_splits: bool,
     /// Whether a page may exceed its limit severalfold to hold one whole transaction.
     pub accepts_large_pages: bool,
+    /// Whether the consumer tracks deadlines. Without that, a page with a deadline is an error.
+    pub knows_deadlines: bool,
+    /// All keys that are live at `since` and have a deadline up to `until_max`. The log does not
+    /// name them. Additional keys are harmless, and a scan needs none.
+    pub due: Vec<Expiry>,
+    /// A scan lists the deadlines below this timestamp in [`Page::expiries`].
+    pub list_below: TimeStamp,
 }
 
 /// Asks a store which regions have changed. It replaces the polls of all other regions.
@@ -206,6 +225,10 @@ pub struct Page {
     pub resets: Vec<KeyRange>,
     /// What the log proves about the page's history, if the page comes from a scan.
     pub audit: Audit,
+    /// The deadlines of the keys that have no change, if the page comes from a scan.
+    pub expiries: Vec<Expiry>,
+    /// The earliest deadline that a scan has omitted from `expiries`, or the maximum timestamp.
+    pub horizon: TimeStamp,
 }
 
 /// What the Raft log proves about the history of a scanned page of transactional keys.
@@ -244,6 +267,24 @@ impl Change {
     /// Returns the approximate size of the change in memory.
     pub fn size(&self) -> usize {
         Change::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Sets the deadline and the expiry time of a transactional put.
+    pub fn set_deadline(&mut self, deadline: Option<Deadline>) {
+        self.deadline = deadline;
+        self.expire_at_ms = deadline.map(Deadline::unix_ms);
+    }
+
+    /// Returns the timestamp at which a transactional put expires. A suspended deadline has none.
+    pub fn expiry_ts(&self) -> Option<TimeStamp> {
+        self.deadline.filter(|deadline| !deadline.is_suspended()).map(Deadline::ts)
+    }
+}
+
+impl Expiry {
+    /// Returns the approximate size in a message.
+    pub fn size(&self) -> usize {
+        16 + self.key.len()
     }
 }
 
@@ -297,6 +338,12 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// Returns the size of [`Poll::due`] above which a consumer scans instead. The deletions of that
+    /// many short keys fill about one page. A request has at most twice this size.
+    pub fn due_bytes(self) -> usize {
+        self.page_bytes / 4
+    }
+
     /// Returns the limits with each value between 1 and its default.
     #[must_use]
     pub fn clamped(self) -> Limits {
@@ -350,6 +397,13 @@ impl Page {
             next_key: None,
             resets: Vec::new(),
             audit: Audit::None,
+            expiries: Vec::new(),
+            horizon: TimeStamp::MAX,
         }
+    }
+
+    /// Returns the approximate size of the changes and the listed deadlines.
+    pub fn size(&self) -> usize {
+        self.changes.iter().map(Change::size).chain(self.expiries.iter().map(Expiry::size)).sum()
     }
 }

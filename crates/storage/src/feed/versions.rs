@@ -2,8 +2,11 @@
 //!
 //! The log is not ordered by commit timestamp, so a poll reads all of its new entries. If their
 //! versions exceed a page, the poll returns the oldest ones and lowers `until`.
+//!
+//! An expiry has no entry. The consumer names the keys that are due, and the snapshot shows whether
+//! they have expired or were written in time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use txn::{Key, Reader, Write, history, layout::split_version};
 use types::{
@@ -46,7 +49,7 @@ struct Source {
 
 /// The result of reading a page from the log.
 pub(super) enum FromLog {
-    Page(Page),
+    Page(Box<Page>),
     NeedsScan,
     /// A range deletion has erased versions that the consumer has not received.
     Erased,
@@ -54,7 +57,7 @@ pub(super) enum FromLog {
 
 impl From<Option<Page>> for FromLog {
     fn from(page: Option<Page>) -> FromLog {
-        page.map_or(FromLog::NeedsScan, FromLog::Page)
+        page.map(Box::new).map_or(FromLog::NeedsScan, FromLog::Page)
     }
 }
 
@@ -157,7 +160,7 @@ impl PageReader<'_> {
             commits.add(ts, key.into(), Source { index, commit_ts });
             while commits.entries.len() > 1
                 && let Some((&(newest_ts, _), _)) = commits.entries.last_key_value()
-                && commits.bytes > self.page_bytes(commits, newest_ts)
+                && commits.bytes > self.page_bytes(commits.oldest_ts(), newest_ts)
             {
                 commits.omit_from(newest_ts);
             }
@@ -165,28 +168,51 @@ impl PageReader<'_> {
         true
     }
 
-    /// Returns the size limit of a page that ends with the commits at `ts`.
-    fn page_bytes(&self, commits: &Commits, ts: TimeStamp) -> usize {
-        let is_oldest = commits.entries.keys().next().is_some_and(|(oldest, _)| *oldest == ts);
-        let factor = if is_oldest && self.poll.accepts_large_pages { LARGE_PAGE_FACTOR } else { 1 };
+    /// Returns the size limit of a page whose changes are from `first_ts` to `last_ts`.
+    fn page_bytes(&self, first_ts: Option<TimeStamp>, last_ts: TimeStamp) -> usize {
+        let is_large = first_ts == Some(last_ts) && self.poll.accepts_large_pages;
+        let factor = if is_large { LARGE_PAGE_FACTOR } else { 1 };
         factor * self.budget.limits.page_bytes
     }
 
-    /// Looks up the versions of `commits`. Returns `None` if a scan must deliver them.
+    /// Returns the timestamps and keys that may have a change up to the `until` of `commits`.
+    fn candidates<'c>(&'c self, commits: &'c Commits) -> BTreeSet<(TimeStamp, &'c Bytes)> {
+        let poll = self.poll;
+
+        // The caller is authorized only for the polled range.
+        let due = poll.due.iter().filter(|due| {
+            poll.since < due.ts && due.ts <= commits.until && poll.range.contains(&due.key)
+        });
+        let due = due.map(|due| {
+            sometimes!("feed: a poll looks up a due key");
+            (due.ts, &due.key)
+        });
+        commits.entries.keys().map(|(ts, key)| (*ts, key)).chain(due).collect()
+    }
+
+    /// Looks up the versions of `commits` and the expiries. Returns `None` if a scan must deliver
+    /// them.
     fn load_versions(&self, mut commits: Commits) -> txn::Result<Option<Page>> {
+        let mut candidates = self.candidates(&commits);
         let mut versions = Vec::new();
         let mut bytes = 0;
+        let mut first_ts = None;
         let mut first_omitted = None;
-        for (ts, key) in commits.entries.keys() {
-            if bytes >= self.page_bytes(&commits, *ts) {
-                first_omitted = Some(*ts);
+        while let Some((ts, key)) = candidates.pop_first() {
+            if bytes >= self.page_bytes(first_ts, ts) {
+                first_omitted = Some(ts);
                 break;
             }
-            if let Some(version) = history::version_at(self.snapshot, &Key::new(key.clone()), *ts)?
-            {
-                bytes += version.0.size();
-                versions.push(version);
+            let found = history::version_at(self.snapshot, &Key::new(key.clone()), ts)?;
+            let Some((change, delta)) = found else { continue };
+
+            // The consumer does not know this deadline yet.
+            if let Some(expiry_ts) = change.expiry_ts().filter(|ts| *ts <= commits.until) {
+                candidates.insert((expiry_ts, key));
             }
+            first_ts.get_or_insert(ts);
+            bytes += change.size();
+            versions.push((change, delta));
         }
         if let Some(ts) = first_omitted {
             commits.omit_from(ts);
@@ -217,6 +243,10 @@ impl PageReader<'_> {
 }
 
 impl Commits {
+    fn oldest_ts(&self) -> Option<TimeStamp> {
+        self.entries.keys().next().map(|(ts, _)| *ts)
+    }
+
     fn add(&mut self, ts: TimeStamp, key: Bytes, source: Source) {
         if ts > self.until {
             self.done_index = self.done_index.min(source.index - 1);

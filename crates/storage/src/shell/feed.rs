@@ -12,7 +12,7 @@ use raftstore::state;
 use txn::{KeyError, Read, history};
 use types::{
     ApiMode, KeyMode, KeyRange, Region, TimeStamp,
-    changes::{Outcome, Poll, Position},
+    changes::{Outcome, Page, Poll, Position},
     marks::mutant,
     sync::Mutex,
 };
@@ -211,7 +211,8 @@ impl ChangeView {
     ///
     /// # Errors
     ///
-    /// Returns an error if the engine or the Raft log fails.
+    /// Returns an error if the engine or the Raft log fails, or if the page has a deadline that the
+    /// consumer would ignore.
     pub fn read(&self, poll: &Poll, budget: &mut ChangeBudget) -> Result<Outcome> {
         let storage = &self.storage;
         if self.key_mode == KeyMode::Txn && !mutant!("feed_ignores_safe_point") {
@@ -234,7 +235,15 @@ impl ChangeView {
         };
         budget.used += own.used;
         *storage.feeds().statistics.lock() += own.used;
-        outcome.map_err(|error| storage.txn_error(error))
+
+        match outcome.map_err(|error| storage.txn_error(error))? {
+            Outcome::Page(page) if !poll.knows_deadlines && has_deadlines(&page) => {
+                let reason = "cannot read changes: the range has transactional keys with a TTL, \
+                              which this client does not support; upgrade the client";
+                Err(Error::InvalidRequest(reason.to_owned()))
+            }
+            outcome => Ok(outcome),
+        }
     }
 
     fn read_from(
@@ -276,6 +285,13 @@ impl ChangeView {
         }
         Ok(outcome)
     }
+}
+
+/// Returns whether the consumer of `page` gets a deadline, or holds a key that will expire.
+fn has_deadlines(page: &Page) -> bool {
+    page.horizon != TimeStamp::MAX
+        || !page.expiries.is_empty()
+        || page.changes.iter().any(|change| change.deadline.is_some())
 }
 
 fn applied_position(snapshot: &dyn Snapshot, region: &Region) -> engine::Result<Option<Position>> {

@@ -1,5 +1,7 @@
 //! Tests of the pages that a store returns to a change feed.
 
+mod expiry;
+
 use std::{
     pin::pin,
     task::{Context, Waker},
@@ -9,7 +11,7 @@ use engine::Meter;
 use storage::{ChangeBudget, Error, GcPass, TxnWrite};
 use txn::commands::{Commit, DeleteKeys, Ingest, Mutation, MutationOp as Op, Prewrite};
 use types::{
-    ApiMode, Bytes, KeyMode, KeyRange, TimeStamp,
+    ApiMode, Bytes, Deadline, KeyMode, KeyRange, TimeStamp,
     changes::{
         Change, Check, CheckKind, Digest, Limits, LogEnd, Outcome, Page, Poll, Position, Request,
     },
@@ -22,9 +24,18 @@ fn run<C: TxnWrite>(store: &Store, command: C) {
 }
 
 fn commit(store: &Store, op: Op, keys: &[&str], commit_ts: u64) {
+    commit_until(store, op, keys, commit_ts, None);
+}
+
+fn commit_until(store: &Store, op: Op, keys: &[&str], commit_ts: u64, deadline: Option<Deadline>) {
     let keys: Vec<Bytes> = keys.iter().map(|key| bytes(key)).collect();
-    let mutation =
-        |key: &Bytes| Mutation { op, key: key.clone(), value: bytes("v"), ..Mutation::default() };
+    let mutation = |key: &Bytes| Mutation {
+        op,
+        key: key.clone(),
+        value: bytes("v"),
+        deadline,
+        ..Mutation::default()
+    };
     let mutations = keys.iter().map(mutation).collect();
     let start_ts = TimeStamp(commit_ts - 1);
     run(store, Prewrite { mutations, primary: keys[0].clone(), start_ts, ..Prewrite::default() });
@@ -41,6 +52,7 @@ fn request(store: &Store, since: u64, until: u64, position: Option<Position>) ->
         until_max: TimeStamp(until),
         is_fresh: true,
         position,
+        knows_deadlines: true,
         ..Poll::default()
     };
     Request { key_mode: KeyMode::Txn, may_scan: true, limits: Limits::default(), polls: vec![poll] }

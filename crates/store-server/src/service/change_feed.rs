@@ -5,8 +5,8 @@ use futures_util::future::join_all;
 use proto::{
     CallPermits,
     internal::{
-        ChangesRequest, ChangesResponse, FeedChange, FeedCheck, FeedChecked, FeedOutcome, FeedPage,
-        FeedPoll, change_feed_server::ChangeFeed,
+        ChangesRequest, ChangesResponse, FeedChange, FeedCheck, FeedChecked, FeedExpiry,
+        FeedOutcome, FeedPage, FeedPoll, change_feed_server::ChangeFeed,
     },
     kvrpcpb::{self, LockInfo},
 };
@@ -25,10 +25,10 @@ use tokio::{
 };
 use tonic::{Request, Response, Status};
 use types::{
-    Bytes, ClusterId, ErrorClass, KeyMode, KeyRange, RegionError, RegionId, TimeStamp,
+    Bytes, ClusterId, Deadline, ErrorClass, KeyMode, KeyRange, RegionError, RegionId, TimeStamp,
     changes::{
-        self, BlockingLock, Change, Check, CheckKind, Checked, Digest, Limits, LogEnd, Outcome,
-        Page, Poll, Position,
+        self, BlockingLock, Change, Check, CheckKind, Checked, Digest, Expiry, Limits, LogEnd,
+        Outcome, Page, Poll, Position,
     },
     limits,
 };
@@ -189,6 +189,15 @@ fn parse_request(request: ChangesRequest) -> Result<changes::Request, String> {
         return Err(format!("request has {count} polls, but the limit is {}", limits.polls));
     }
 
+    let polls: Vec<Poll> = request.polls.into_iter().map(parse_poll).collect::<Result<_, _>>()?;
+    let due_bytes: usize = polls.iter().flat_map(|poll| &poll.due).map(Expiry::size).sum();
+    let due_bytes_max = 2 * limits.due_bytes();
+    if due_bytes > due_bytes_max {
+        return Err(format!(
+            "request has {due_bytes} bytes of due keys, but the limit is {due_bytes_max}"
+        ));
+    }
+
     limits.page_bytes = request.page_bytes as usize;
     limits.scan_records = request.scan_records as usize;
     limits.log_bytes = request.log_bytes as usize;
@@ -196,7 +205,7 @@ fn parse_request(request: ChangesRequest) -> Result<changes::Request, String> {
         key_mode: if request.is_raw { KeyMode::Raw } else { KeyMode::Txn },
         may_scan: request.may_scan,
         limits,
-        polls: request.polls.into_iter().map(parse_poll).collect::<Result<_, _>>()?,
+        polls,
     })
 }
 
@@ -239,6 +248,7 @@ fn parse_check(check: FeedCheck, key_mode: KeyMode) -> Result<Check, String> {
 }
 
 fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
+    let expiry = |due: FeedExpiry| Expiry { key: due.key, ts: TimeStamp(due.ts) };
     Ok(Poll {
         context: convert::context(poll.context.as_ref()),
         range: KeyRange { start: poll.start_key, end: poll.end_key },
@@ -252,6 +262,9 @@ fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
         follows_splits: poll.follows_splits,
         accepts_large_pages: poll.accepts_large_pages,
         audit_from: decode_position(&poll.audit_from)?,
+        knows_deadlines: poll.context.is_some_and(|context| context.tinykv_knows_deadlines),
+        due: poll.due.into_iter().map(expiry).collect(),
+        list_below: TimeStamp(poll.list_below),
     })
 }
 
@@ -274,6 +287,7 @@ fn outcome_to_proto(outcome: Outcome) -> FeedOutcome {
 
 fn page_to_proto(page: Page) -> FeedPage {
     let range = |it: KeyRange| kvrpcpb::KeyRange { start_key: it.start, end_key: it.end };
+    let expiry = |it: Expiry| FeedExpiry { key: it.key, ts: it.ts.0 };
     FeedPage {
         changes: page.changes.into_iter().map(change_to_proto).collect(),
         until: page.until.0,
@@ -284,6 +298,8 @@ fn page_to_proto(page: Page) -> FeedPage {
         next_key: page.next_key.unwrap_or_default(),
         resets: page.resets.into_iter().map(range).collect(),
         audit: page.audit as u32,
+        expiries: page.expiries.into_iter().map(expiry).collect(),
+        horizon: if page.horizon == TimeStamp::MAX { 0 } else { page.horizon.0 },
     }
 }
 
@@ -295,6 +311,7 @@ fn change_to_proto(change: Change) -> FeedChange {
         value: change.value.unwrap_or_default(),
         commit_ts: change.commit_ts.0,
         expire_at_ms: change.expire_at_ms.unwrap_or(0),
+        deadline: Deadline::to_wire(change.deadline),
         delta: change.delta.map(encode_digest).unwrap_or_default(),
     }
 }
