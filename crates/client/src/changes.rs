@@ -2,7 +2,7 @@
 //!
 //! For **transactional keys**, a feed delivers every version once, oldest first for each key. To get
 //! the state at a timestamp, read up to a checkpoint at or above it, and apply in stream order the
-//! events that are not above it.
+//! events that are not above it. A key that expires has a deletion at the timestamp of its deadline.
 //!
 //! **Raw keys** have no history, so a feed delivers the current value of each written key. It can
 //! skip intermediate values and repeat values. Apply the events in stream order.
@@ -26,7 +26,7 @@ pub use feed::{Feed, Input, Output};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A key was written or deleted.
+    /// A key was written or deleted, or has expired.
     Change(Change),
     /// The consumer must discard its copy of a range, because the feed cannot name the changes.
     ///
@@ -92,6 +92,9 @@ pub struct FeedOptions {
     pub timeout: Duration,
     /// The limits of one request.
     pub limits: Limits,
+    /// The memory for the earliest deadlines of the transactional keys. If the keys have more, the
+    /// feed scans their regions again each time that it has passed the known ones.
+    pub deadline_bytes: usize,
 }
 
 impl FeedOptions {
@@ -108,6 +111,7 @@ impl FeedOptions {
             lag_max: Duration::from_secs(10),
             timeout: Duration::from_secs(30),
             limits: Limits::default(),
+            deadline_bytes: 64 << 20,
         }
     }
 }

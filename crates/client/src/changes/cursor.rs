@@ -18,6 +18,8 @@ pub struct Cursor {
     /// The first key of an unfinished scan. The keys from there to this cursor have their own
     /// cursors, but only the scan's last page shows whether they need a reset.
     pub(super) scan_start: Option<Bytes>,
+    /// The running feed knows every deadline in the range below this timestamp. It is not saved.
+    pub(super) horizon: TimeStamp,
 }
 
 /// What the consumer holds for a cursor's range at `since`.
@@ -33,7 +35,7 @@ pub(super) enum Contents {
 
 impl Cursor {
     pub(super) fn new(range: KeyRange, since: TimeStamp, contents: Contents) -> Cursor {
-        Cursor { range, since, contents, position: None, scan_start: None }
+        Cursor { range, since, contents, position: None, scan_start: None, horizon: TimeStamp::MAX }
     }
 
     /// Returns a cursor that reads the contents of `range` after a reset.
@@ -103,7 +105,8 @@ impl Cursor {
             1 => Some(reader.owned()?),
             _ => return Err(DecodeError::Invalid("cursor scan")),
         };
-        reader.finish().map(|()| Cursor { range, since, contents, position, scan_start })
+        reader.finish()?;
+        Ok(Cursor { position, scan_start, ..Cursor::new(range, since, contents) })
     }
 
     /// Returns true if the feed has passed no log entry and no commit since it was at `earlier`.
@@ -138,6 +141,15 @@ impl Cursor {
         TimeStamp(self.since.0.saturating_add(1))
     }
 
+    /// Makes the store scan for the next page. Unlike a cursor without a position, this one then
+    /// continues from the log at once, even in a busy region.
+    pub(super) fn require_scan(&mut self) {
+        let above_since = self.reset_ts();
+        if let Some(position) = &mut self.position {
+            position.floor = position.floor.max(above_since);
+        }
+    }
+
     /// Absorbs the next cursor if one poll can serve both. Returns whether it did.
     pub(super) fn absorb(&mut self, next: &Cursor) -> bool {
         let (Some(left), Some(right)) = (self.position, next.position) else { return false };
@@ -160,6 +172,7 @@ impl Cursor {
             ..left
         });
         self.contents = Contents::Known(digest + next_digest);
+        self.horizon = self.horizon.min(next.horizon);
         self.range.end = next.range.end.clone();
         true
     }

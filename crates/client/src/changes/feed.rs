@@ -5,6 +5,7 @@
 //! errors are retried forever.
 
 mod checks;
+mod deadlines;
 mod division;
 mod replies;
 mod requests;
@@ -19,7 +20,10 @@ use types::{
     changes::{Check, Checked, Digest, Outcome, Poll, Request},
 };
 
-use self::slots::{Lane, Slot, Slots, State};
+use self::{
+    deadlines::Deadlines,
+    slots::{Lane, Slot, Slots, State},
+};
 use super::{Cursor, Event, FeedOptions, Start, ranges};
 use crate::{
     Error, KeyLayout, RegionCache, Result,
@@ -96,6 +100,7 @@ pub struct Feed {
     /// A start that waits for the first timestamp.
     start: Option<Start>,
     slots: Slots,
+    deadlines: Deadlines,
     stores: BTreeMap<StoreId, checks::Store>,
     requests: BTreeMap<u64, Sent>,
     /// The route query in flight, and the start key of the cursor that needs it.
@@ -153,6 +158,7 @@ impl Feed {
 
         let needs_ts = matches!(start, Start::Now | Start::Snapshot);
         let mut feed = Feed {
+            deadlines: Deadlines::new(options.deadline_bytes),
             options,
             layout,
             start: Some(start),
@@ -225,7 +231,7 @@ impl Feed {
     /// Returns the cursors after all events so far. There are none before the feed has its start
     /// timestamp.
     pub fn cursors(&self) -> Vec<Cursor> {
-        self.slots.cursors().cloned().collect()
+        self.slots.cursors().map(|cursor| self.without_deadlines(cursor)).collect()
     }
 
     /// Keeps later requests from reading above `ts`.
@@ -273,6 +279,7 @@ impl Feed {
         }
 
         self.create_cursors(&mut cx.events);
+        self.deadlines.advance(self.newest_ts);
         if !self.options.aligned || self.checkpoint >= self.goal() {
             self.round_ts = self.newest_ts;
             self.has_news = false;

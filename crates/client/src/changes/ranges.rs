@@ -140,6 +140,7 @@ pub(super) fn advance(
     let before: Digest = page.scanned.or(cursor.digest()).unwrap_or_default();
     let mut moved = Cursor::new(range, page.until, Contents::Known(before + page.delta));
     moved.position = Some(page.position);
+    moved.horizon = if page.scanned.is_some() { page.horizon } else { cursor.horizon };
     Advance { resets, moved: Some(moved), rest }
 }
 

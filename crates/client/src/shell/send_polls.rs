@@ -2,16 +2,16 @@
 
 use proto::{
     internal::{
-        ChangesRequest, FeedChange, FeedCheck, FeedOutcome, FeedPage, FeedPoll,
+        ChangesRequest, FeedChange, FeedCheck, FeedExpiry, FeedOutcome, FeedPage, FeedPoll,
         change_feed_client::ChangeFeedClient,
     },
     kvrpcpb::{self, LockInfo},
 };
 use types::{
-    Cf, KeyMode, KeyRange, TimeStamp,
+    Cf, Deadline, KeyMode, KeyRange, TimeStamp,
     changes::{
-        Audit, BlockingLock, Change, Check, CheckKind, Checked, Digest, Outcome, Page, Poll,
-        Position, Request,
+        Audit, BlockingLock, Change, Check, CheckKind, Checked, Digest, Expiry, Outcome, Page,
+        Poll, Position, Request,
     },
 };
 
@@ -109,8 +109,12 @@ impl Client {
         let mut context = poll.context;
         context.cluster_id = self.cluster_id();
         context.api_version = self.scope().api_version(layout, &poll.range.start);
+        let mut context = wire::context(&context, layout);
+        context.tinykv_knows_deadlines = poll.knows_deadlines;
+
+        let expiry = |due: &Expiry| FeedExpiry { key: due.key.clone(), ts: due.ts.0 };
         FeedPoll {
-            context: Some(wire::context(&context, layout)),
+            context: Some(context),
             start_key: poll.range.start.clone(),
             end_key: poll.range.end.clone(),
             since: poll.since.0,
@@ -123,6 +127,8 @@ impl Client {
             follows_splits: poll.follows_splits,
             accepts_large_pages: poll.accepts_large_pages,
             audit_from: poll.audit_from.map(|position| position.encode()).unwrap_or_default(),
+            due: poll.due.iter().map(expiry).collect(),
+            list_below: poll.list_below.0,
         }
     }
 }
@@ -147,6 +153,7 @@ fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {
 }
 
 fn page(page: FeedPage) -> Option<Page> {
+    let expiry = |it: FeedExpiry| Expiry { key: it.key, ts: TimeStamp(it.ts) };
     Some(Page {
         changes: page.changes.into_iter().map(change).collect::<Option<_>>()?,
         until: TimeStamp(page.until),
@@ -162,6 +169,8 @@ fn page(page: FeedPage) -> Option<Page> {
             2 => Audit::Deleted,
             _ => Audit::None,
         },
+        expiries: page.expiries.into_iter().map(expiry).collect(),
+        horizon: if page.horizon == 0 { TimeStamp::MAX } else { TimeStamp(page.horizon) },
     })
 }
 
@@ -174,6 +183,7 @@ fn change(found: FeedChange) -> Option<Change> {
     change.cf = Cf::from_byte(found.cf.try_into().ok()?)?;
     change.commit_ts = TimeStamp(found.commit_ts);
     change.expire_at_ms = (found.expire_at_ms != 0).then_some(found.expire_at_ms);
+    change.deadline = Deadline::from_wire(found.deadline);
     change.delta = digest(&found.delta);
     Some(change)
 }

@@ -140,6 +140,35 @@ async fn versions_arrive_once_across_pages_splits_and_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unaligned_feed_deletes_expired_keys_with_any_memory_and_from_saved_cursors() {
+    let (_server, client) = start(ApiMode::V2).await;
+    commit(&client, "z", "1").await;
+    let mut txn = client.txn().begin().await.unwrap();
+    for (key, ttl_ms) in [("a", 3_200), ("b", 3_000), ("c", 3_100)] {
+        txn.put_with_ttl(key, "1", Duration::from_millis(ttl_ms)).await.unwrap();
+    }
+    let commit_ts = txn.commit().await.unwrap().unwrap();
+
+    let consume = async |deadline_bytes, has_restarts| {
+        let mut options = FeedOptions::new(KeyMode::Txn, vec![KeyRange::all()]);
+        options.interval = Duration::from_millis(10);
+        options.deadline_bytes = deadline_bytes;
+        let start = Start::After { ts: commit_ts, digest: None };
+        let mut consumer = Consumer::start(&client, options, start).await;
+        while consumer.checkpoint.0.physical_ms() <= commit_ts.physical_ms() + 3_200 {
+            if has_restarts {
+                consumer.catch_up().await;
+            } else {
+                consumer.read_without_restarts().await;
+            }
+        }
+        (consumer.changes, consumer.resets)
+    };
+    let counts = tokio::join!(consume(1 << 20, false), consume(1, false), consume(1 << 20, true));
+    assert_eq!(<[_; 3]>::from(counts), [(3, 0); 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn range_deletions_reset_the_copy() {
     let (server, client) = start(ApiMode::V1).await;
     commit(&client, "abcde", "1").await;

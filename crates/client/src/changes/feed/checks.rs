@@ -62,7 +62,8 @@ impl Feed {
         } else if self.has_news {
             busy
         } else if starts.idle.is_empty() && starts.quiet.keys().all(is_waiting) {
-            busy.max(idle)
+            // No store wakes the feed for an expiry. The interval lets close deadlines share a round.
+            busy.max(idle.min(self.time_to_deadline().max(self.options.interval)))
         } else {
             busy.max(self.options.interval)
         };
@@ -157,7 +158,10 @@ impl Feed {
             match &reply {
                 Ok(Some(checked)) if !changed.contains(&offset) => {
                     let until = checked.until.min(sent.until_max);
-                    if until > self.slots[start].cursor.since {
+                    let cursor = &self.slots[start].cursor;
+                    if self.may_expire(cursor, until) {
+                        self.slots.set_state(start, State::Due(cx.now));
+                    } else if until > cursor.since {
                         sometimes!("feed: a check advances a cursor");
                         self.slots.update(start, |slot| slot.cursor.since = until);
                     }

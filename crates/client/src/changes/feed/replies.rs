@@ -122,7 +122,7 @@ impl Feed {
         start: &Bytes,
         target: &Target,
         poll: &Poll,
-        page: Page,
+        mut page: Page,
         cx: &mut Context<'_>,
     ) {
         let has_more = page.has_more;
@@ -145,6 +145,8 @@ impl Feed {
         self.scanned_pages += u64::from(page.scanned.is_some());
         let audit = old.audit_with(&page);
         let deleted = audit.as_ref().map_or(&[][..], |audit| &audit.deleted);
+        let listed = std::mem::take(&mut page.expiries);
+        let first_event = cx.events.len();
         let Advance { resets, moved, rest } =
             ranges::advance(self.options.key_mode, &old.cursor, page, deleted, &mut cx.events);
 
@@ -155,7 +157,8 @@ impl Feed {
         if let Some(rest) = rest {
             self.slots.insert(Slot { audit, ..scan(rest) });
         }
-        let Some(cursor) = moved else { return };
+        let Some(mut cursor) = moved else { return };
+        self.deadlines.on_page(&mut cursor, &cx.events[first_event..], &listed);
 
         let mut moved = Slot { turn: self.last_id, ..Slot::new(cursor) };
         self.has_news |= has_new_entries && moved.log_end().is_none();
@@ -169,6 +172,7 @@ impl Feed {
         } else {
             self.park(moved, target);
         }
+        self.evict_deadlines();
     }
 
     /// Handles a cursor that has reached its region's resolved timestamp. An abandoned lock stops
@@ -309,11 +313,12 @@ impl Feed {
                 raw::user_key(&reset.end, self.layout)?
             };
         }
-        for change in &mut page.changes {
-            if !covered.contains(&change.key) {
+        let changed = page.changes.iter_mut().map(|change| &mut change.key);
+        for key in changed.chain(page.expiries.iter_mut().map(|expiry| &mut expiry.key)) {
+            if !covered.contains(key) {
                 return Err("key outside the requested range".to_owned());
             }
-            change.key = raw::user_key(&change.key, self.layout)?;
+            *key = raw::user_key(key, self.layout)?;
         }
         Ok(page)
     }

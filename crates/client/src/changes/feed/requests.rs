@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use types::{
     Bytes, KeyMode, KeyRange, Region, StoreId, TimeStamp,
-    changes::{Poll, Request},
+    changes::{Expiry, Poll, Request},
 };
 
 use super::{Context, Feed, Lane, Output, Sent, Slot, State};
@@ -154,13 +154,19 @@ impl Feed {
 
         let id = self.next_id();
         let mut sent = Sent { lane, polls: Vec::new() };
+        let mut due_bytes = 0;
         for (_, start) in queued {
+            if due_bytes > limits.due_bytes() {
+                break;
+            }
             let state = self
                 .slots
                 .update(&start, |slot| std::mem::replace(&mut slot.state, State::Busy(id)));
             if let State::Queued(route) = state {
                 let (target, range) = *route;
-                let poll = self.poll(&start, &target, range);
+                let mut poll = self.poll(&start, &target, range);
+                self.add_deadlines(&start, &mut poll);
+                due_bytes += poll.due.iter().map(Expiry::size).sum::<usize>();
                 sent.polls.push((start, target, poll));
             }
         }
@@ -184,6 +190,9 @@ impl Feed {
             is_fresh: slot.is_lagging || self.is_small() || self.options.low_latency,
             accepts_resets: true,
             audit_from: slot.audit.as_ref().map(|audit| audit.from),
+            knows_deadlines: true,
+            due: Vec::new(),
+            list_below: TimeStamp::ZERO,
             pushed,
             position: slot.cursor.position,
             with_contents: match slot.cursor.contents {

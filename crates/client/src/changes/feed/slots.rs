@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Included, Unbounded},
     time::Duration,
 };
 
@@ -84,6 +85,8 @@ pub(super) struct Index {
     pub(super) quiet: BTreeMap<StoreId, BTreeSet<(TimeStamp, Bytes)>>,
     /// The slots that are not quiet, ordered by `since`.
     polled: BTreeSet<(TimeStamp, Bytes)>,
+    /// The slots that have a horizon, ordered by it.
+    pub(super) horizons: BTreeSet<(TimeStamp, Bytes)>,
     /// The unfinished scans, by the keys at which their resets would start or end.
     by_reset_bound: BTreeMap<Bytes, BTreeSet<Bytes>>,
 }
@@ -195,6 +198,15 @@ impl Slots {
         result
     }
 
+    /// Notes that the feed does not know a deadline of `key` at `ts`.
+    pub(super) fn lower_horizon(&mut self, key: &[u8], ts: TimeStamp) {
+        let owner = self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back();
+        let (start, slot) = owner.expect("the cursors should cover every key of the feed");
+        if ts < slot.cursor.horizon {
+            self.update(&start.clone(), |slot| slot.cursor.horizon = ts);
+        }
+    }
+
     pub(super) fn set_state(&mut self, start: &Bytes, state: State) {
         self.update(start, |slot| slot.state = state);
     }
@@ -246,6 +258,9 @@ impl Index {
         }
         if !matches!(slot.state, State::Quiet(..)) {
             edit.set(&mut self.polled, (since, start()));
+        }
+        if slot.cursor.horizon != TimeStamp::MAX {
+            edit.set(&mut self.horizons, (slot.cursor.horizon, start()));
         }
         match &slot.state {
             State::Idle => edit.set(&mut self.idle, start()),

@@ -1,5 +1,7 @@
 //! Counts the requests of a feed on a mock cluster of empty regions, in virtual time.
 
+mod expiry;
+
 use std::collections::VecDeque;
 
 use types::{
@@ -29,20 +31,25 @@ struct Mock {
     now: Duration,
     inputs: VecDeque<Input>,
     waits: Vec<(StoreId, u64)>,
+    /// The transactional keys, which must be in one region.
+    keys: expiry::Keys,
 }
 
 impl Mock {
     fn new(regions: u64, configure: fn(&mut FeedOptions)) -> Mock {
         let mut options = FeedOptions::new(KeyMode::Raw, vec![KeyRange::all()]);
         configure(&mut options);
+        let layout =
+            if options.key_mode == KeyMode::Raw { KeyLayout::RawV1 } else { KeyLayout::TxnV1 };
         Mock {
             regions,
             declines_waits: false,
-            feed: Feed::new(options, Start::Snapshot, KeyLayout::RawV1, 1).unwrap(),
+            feed: Feed::new(options, Start::Snapshot, layout, 1).unwrap(),
             cache: RegionCache::new(),
             now: Duration::from_secs(1),
             inputs: VecDeque::new(),
             waits: Vec::new(),
+            keys: expiry::Keys::default(),
         }
     }
 
@@ -81,7 +88,10 @@ impl Mock {
                 cost.requests += 1;
                 cost.polls += request.polls.len() as u64;
                 cost.fresh_polls += request.polls.iter().filter(|it| it.is_fresh).count() as u64;
-                let outcomes = request.polls.iter().map(|poll| Ok(outcome(&request, poll)));
+                let outcomes = request.polls.iter().map(|poll| match request.key_mode {
+                    KeyMode::Raw => Ok(outcome(&request, poll)),
+                    KeyMode::Txn => Ok(self.keys.outcome(&request, poll)),
+                });
                 Input::Reply(id, Ok(outcomes.collect()))
             }
             Output::Check { id, target, check }
@@ -95,10 +105,14 @@ impl Mock {
             }
             Output::Check { id, target, check } => {
                 cost.checks += 1;
-                let checked = Checked { changed: Vec::new(), until: check.until_max };
+                let changed = if self.keys.has_changed(&check) { vec![0] } else { Vec::new() };
+                let checked = Checked { changed, until: check.until_max };
                 Input::Checked(target.store, id, Ok(Some(checked)))
             }
-            Output::Event(_) => return None,
+            Output::Event(event) => {
+                self.keys.on_event(event, self.now);
+                return None;
+            }
             other => panic!("unexpected output {other:?}"),
         })
     }
