@@ -17,7 +17,7 @@ mod tests;
 
 use std::{fmt, str::FromStr};
 
-use types::{Bytes, Cf, Code, KeyMode, KeyRange, TimeStamp, key};
+use types::{Bytes, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
 use crate::{Error, changes::Digest};
 
@@ -27,8 +27,7 @@ use crate::{Error, changes::Digest};
 pub struct WatchOptions {
     /// The watched keys.
     pub range: KeyRange,
-    /// Whether to watch raw or transactional keys. The default is the cluster's key mode in API
-    /// mode v1, and raw keys in the other modes.
+    /// Whether to watch raw or transactional keys. The default is the client's default key mode.
     pub key_mode: Option<KeyMode>,
     /// The column family of raw keys.
     pub cf: Cf,
@@ -37,7 +36,8 @@ pub struct WatchOptions {
     /// Whether the watch ends once it has caught up with the time at which it was opened.
     pub once: bool,
     /// The memory for sorting changes, 64 MiB by default. A larger backlog is sorted in an
-    /// encrypted temporary file, or read in several passes if that file cannot be written.
+    /// encrypted temporary file, or read in several passes if that file cannot be written. The
+    /// watch uses another quarter of this size, and at least 4 MiB, to track deadlines.
     pub buffer_bytes: usize,
 }
 
@@ -66,18 +66,19 @@ pub enum WatchEvent {
         value: Bytes,
         /// The commit timestamp, or `None` for a raw key.
         commit_ts: Option<TimeStamp>,
-        /// When a raw key expires, in Unix milliseconds. The expiry itself causes no event.
+        /// When the key expires, in Unix milliseconds. A transactional key has a deletion at that
+        /// time. A raw key has one only when a store removes it, which can take hours.
         expire_at_ms: Option<u64>,
         /// The change's effect on the digest of a token, if the store has reported it.
         #[doc(hidden)]
         delta: Option<Digest>,
     },
-    /// A key was deleted. The key may not have existed.
+    /// A key was deleted, or has expired. The key may not have existed.
     #[non_exhaustive]
     Delete {
         /// The key.
         key: Bytes,
-        /// The commit timestamp, or `None` for a raw key.
+        /// The commit timestamp or the timestamp of the deadline, or `None` for a raw key.
         commit_ts: Option<TimeStamp>,
         /// The change's effect on the digest of a token, if the store has reported it.
         #[doc(hidden)]
@@ -102,9 +103,9 @@ pub struct ResumeToken {
 
 impl WatchOptions {
     /// Returns the default options for the keys in `range`.
-    pub fn range(range: KeyRange) -> WatchOptions {
+    pub fn range(range: impl Into<KeyRange>) -> WatchOptions {
         WatchOptions {
-            range,
+            range: range.into(),
             key_mode: None,
             cf: Cf::Default,
             start: WatchStart::Now,
@@ -114,10 +115,8 @@ impl WatchOptions {
     }
 
     /// Returns the default options for the keys that start with `prefix`.
-    pub fn prefix(prefix: impl Into<Bytes>) -> WatchOptions {
-        let prefix = prefix.into();
-        let end = key::prefix_end(&prefix);
-        WatchOptions::range(KeyRange::new(prefix, end))
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> WatchOptions {
+        WatchOptions::range(KeyRange::prefix(prefix))
     }
 }
 

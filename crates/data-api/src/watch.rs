@@ -24,7 +24,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout_at},
 };
-use types::KeyRange;
+use types::{ApiMode, KeyRange};
 
 use self::{
     hub::Hub,
@@ -132,11 +132,17 @@ async fn start(
     let slot = slot.map_err(|_| error::busy("timed out while other watches were catching up"))?;
 
     let attempt = |target: Target| {
+        // In mode v1, a watch that names no kind of key waits for the first write to choose one.
+        let mut options = options.clone();
+        if target.api_mode != ApiMode::V1 {
+            options.key_mode = Some(target.key_mode);
+        }
+
         let source = Source {
             watches: Arc::clone(watches),
             client: target.client.clone(),
             layout: target.layout(),
-            options: options.clone(),
+            options,
             encoding,
             may_share,
         };

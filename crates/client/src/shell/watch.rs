@@ -2,6 +2,7 @@
 
 mod query;
 mod spill;
+mod stream;
 
 use std::{io, time::Duration};
 
@@ -13,13 +14,14 @@ use tokio::{
 };
 use types::{ApiMode, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
+pub use self::stream::Watch;
 use self::{query::Query, spill::Spill};
 use super::{Changes, Client};
 use crate::{
     Error, Result,
     changes::{Change, Cursor, Event, FeedOptions, Start},
     watch::{
-        ResumeToken, WatchEvent, WatchOptions, WatchStart,
+        ResumeToken, WatchOptions, WatchStart,
         erasures::{Erasures, Records},
         sequencer::{Action, Sequencer},
     },
@@ -38,12 +40,13 @@ const PAGE_BYTES_MIN: usize = 64 << 10;
 /// The size of the changes that are read from a spill at once.
 const MERGE_BYTES: usize = 256 << 10;
 
-/// A stream of the changes to a key range. Created by [`Client::watch`].
-///
-/// A watch polls the stores only during [`Watch::next`], so a slow consumer needs no extra memory.
-/// It does not hold garbage collection back.
+/// The least memory for deadlines. It holds about 20,000 short keys, so that a region of a million
+/// expiring keys is scanned at most once per 2% of them.
+const DEADLINE_BYTES_MIN: usize = 4 << 20;
+
+/// The state of a [`Watch`].
 #[derive(Debug)]
-pub struct Watch {
+struct Driver {
     client: Client,
     options: WatchOptions,
     sequencer: Sequencer,
@@ -142,7 +145,7 @@ impl Client {
             }
         }
 
-        let mut watch = Watch {
+        let mut driver = Driver {
             client: self.clone(),
             sequencer: Sequencer::new(&options, now),
             opened_ts: now,
@@ -160,11 +163,11 @@ impl Client {
             waiting_since: None,
             options,
         };
-        match watch.key_mode {
-            Some(key_mode) => watch.establish(key_mode).await?,
-            None => watch.sequencer.on_empty_cluster(now),
+        match driver.key_mode {
+            Some(key_mode) => driver.establish(key_mode).await?,
+            None => driver.sequencer.on_empty_cluster(now),
         }
-        Ok(watch)
+        Ok(Watch::new(driver))
     }
 
     /// Returns the key mode to watch, or `None` if the cluster has none yet.
@@ -180,7 +183,8 @@ impl Client {
                     return Err(Error::refused(Code::KeyModeConflict, message));
                 }
                 (ApiMode::V1, pinned, _) => pinned,
-                (_, _, named) => named.or(Some(KeyMode::Raw)),
+                (_, _, Some(named)) => Some(named),
+                (_, _, None) => Some(self.default_key_mode().await?),
             };
 
             if key_mode == Some(KeyMode::Txn) && options.cf != Cf::Default {
@@ -218,47 +222,7 @@ impl Client {
     }
 }
 
-impl Watch {
-    /// Waits for the next event. Returns `None` only at the end of a watch with
-    /// [`WatchOptions::once`]. Dropping the future loses no event.
-    ///
-    /// # Errors
-    /// Returns a [retryable](Error::is_retryable) error during an outage. The next call then
-    /// continues without a gap. Any other error is final, for example if the caller may not read
-    /// the range, or if the watch is [below the GC safe point](Code::BelowSafePoint).
-    pub async fn next(&mut self) -> Result<Option<WatchEvent>> {
-        loop {
-            let event = self.sequencer.pop();
-            if event.is_some() || self.sequencer.has_ended() {
-                return Ok(event);
-            }
-            self.poll().await?;
-        }
-    }
-
-    /// Returns the next event if it has already been received.
-    pub fn try_next(&mut self) -> Option<WatchEvent> {
-        self.sequencer.pop()
-    }
-
-    /// Returns the token from which another watch continues without a gap. It is that of the last
-    /// returned checkpoint, or else the start of this watch. An unfinished snapshot starts again.
-    pub fn token(&self) -> ResumeToken {
-        self.sequencer.token()
-    }
-
-    /// Returns the watched key mode, or `None` while the cluster has no key mode.
-    pub fn key_mode(&self) -> Option<KeyMode> {
-        self.key_mode
-    }
-
-    /// Returns the number of pages that stores have scanned since the last call. Unlike the log, a
-    /// scan does not reveal versions that were written and erased within its window.
-    #[doc(hidden)]
-    pub fn take_scanned_pages(&mut self) -> u64 {
-        std::mem::take(&mut self.scanned_pages)
-    }
-
+impl Driver {
     /// Polls until a store has accepted the watch, and the watch can miss no later write.
     async fn establish(&mut self, key_mode: KeyMode) -> Result<()> {
         self.poll_feed(key_mode).await?;
@@ -273,6 +237,8 @@ impl Watch {
         Ok(())
     }
 
+    /// Makes one step towards the next event. The sequencer gets events only at the end of a step,
+    /// so dropping the future loses none.
     async fn poll(&mut self) -> Result<()> {
         let Some(key_mode) = self.key_mode else { return self.poll_key_mode().await };
         if let Some(checkpoint) = self.unchecked {
@@ -347,7 +313,7 @@ impl Watch {
         key_mode == KeyMode::Txn && matches!(self.sequencer.position(), WatchStart::After(_))
     }
 
-    /// Returns whether the current window must pass [`Watch::check_erasures`].
+    /// Returns whether the current window must pass [`Driver::check_erasures`].
     fn needs_check(&self, key_mode: KeyMode) -> bool {
         self.erasures.needs_check()
             && match self.cursors {
@@ -481,6 +447,10 @@ impl Watch {
         options.timeout = self.client.inner.call.attempt;
         options.limits.page_bytes =
             self.options.buffer_bytes.clamp(PAGE_BYTES_MIN, options.limits.page_bytes);
+
+        // A watch that ends once it has caught up needs no future deadlines.
+        let deadline_bytes = DEADLINE_BYTES_MIN.max(self.options.buffer_bytes / 4);
+        options.deadline_bytes = if self.options.once { 0 } else { deadline_bytes };
         options
     }
 

@@ -165,7 +165,7 @@ impl State {
         let Some(len) = feeds.iter().map(|it| common_len(&it.prefix, &prefix)).max() else {
             return Ok(range.clone());
         };
-        let wide = WatchOptions::prefix(prefix.slice(..len)).range;
+        let wide = KeyRange::prefix(&prefix[..len]);
         let prefixes: usize =
             feeds.iter().filter(|it| wide.covers(&it.range)).map(|it| it.feed.prefixes()).sum();
         let regions_max = REGIONS_PER_PREFIX * (prefixes + 1);

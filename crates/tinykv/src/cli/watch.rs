@@ -14,7 +14,7 @@ use clap::Args;
 use client::{ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart};
 use serde_json::{Map, Value};
 use tokio::{io::Interest, net::unix::pipe, time::sleep};
-use types::{Code, KeyMode, KeyRange};
+use types::{Code, Deadline, KeyMode, KeyRange};
 
 use super::{
     CliError, Exit, Format, Global,
@@ -28,16 +28,16 @@ use super::{
 /// The size at which a batch of lines is written. It is the capacity of a pipe.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// How often a watch that uses raw keys only by default checks for transactional keys.
+/// How often a watch that names no kind of key checks for keys of the other kind.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments for `tinykv watch`.
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "For transactional keys, the command prints every version, in commit order. \
-                       For raw keys, it can skip intermediate values and repeat values.\n\nA reset \
-                       means: discard the keys in this range. The keys that still exist follow as \
-                       puts."
+                       A key that expires gets a delete. For raw keys, the command can skip \
+                       intermediate values and repeat values.\n\nA reset means: discard the keys \
+                       in this range. The keys that still exist follow as puts."
 )]
 pub(super) struct WatchArgs {
     /// Prefix of the keys to watch: text with optional \x00 escapes, or hexadecimal with a 0x
@@ -90,19 +90,14 @@ pub(super) fn run(global: &Global, args: &WatchArgs) -> Result<(), CliError> {
 impl WatchArgs {
     fn options(&self) -> WatchOptions {
         let prefix = self.prefix.as_ref().or(self.prefix_option.as_ref());
-        let mut options =
-            WatchOptions::prefix(prefix.expect("clap should require a prefix").0.clone());
-        options.key_mode = match (self.scope.raw, self.scope.txn) {
-            (true, _) => Some(KeyMode::Raw),
-            (_, true) => Some(KeyMode::Txn),
-            _ => None,
-        };
+        let mut options = WatchOptions::prefix(&prefix.expect("clap should require a prefix").0);
+        options.key_mode = self.scope.named_mode();
         options.start = match self.since {
             Some(token) => WatchStart::After(token),
             None if self.snapshot => WatchStart::Snapshot,
             None => WatchStart::Now,
         };
-        options.cf = self.scope.cf;
+        options.cf = self.scope.cf();
         options.once = self.once;
         options
     }
@@ -120,7 +115,7 @@ impl Printer<'_> {
         let client = self.args.scope.connect(self.global).await?;
         let mut watch = client.watch(self.args.options()).await.map_err(explain)?;
         let range = self.args.options().range;
-        let hints = self.args.scope.hints(&client, watch.key_mode().unwrap_or(KeyMode::Raw));
+        let hints = self.args.scope.hints(&client, watch.key_mode().unwrap_or(KeyMode::Txn));
         hints.check_range(range.clone()).await?;
         self.checkpoint = Some(watch.token());
 
@@ -174,7 +169,17 @@ impl Printer<'_> {
         }
 
         let (name, fields) = match event {
-            WatchEvent::Put { key, value, .. } => ("put", vec![escape(key), escape_value(value)]),
+            WatchEvent::Put { key, value, expire_at_ms, .. } => {
+                let mut fields = vec![escape(key), escape_value(value)];
+                // Scripts rely on the value being the last field of plain output.
+                if self.global.output == Format::Table
+                    && let Some(deadline) =
+                        expire_at_ms.and_then(|ms| Deadline::at_unix_ms(ms).ok())
+                {
+                    fields.push(format!("(expires {deadline})"));
+                }
+                ("put", fields)
+            }
             WatchEvent::Delete { key, .. } => ("delete", vec![escape(key)]),
             WatchEvent::Reset(range) => ("reset", vec![escape(&range.start), escape(&range.end)]),
             WatchEvent::Checkpoint(token) if self.args.checkpoints => {

@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod cli;
+mod expiry;
 mod gaps;
 
 use std::{collections::BTreeMap, time::Duration};

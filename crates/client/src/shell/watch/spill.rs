@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io};
 use encryption::{SpillBlock, SpillFile};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use types::{
-    Bytes, TimeStamp,
+    Bytes, Deadline, TimeStamp,
     changes::{Change, Digest},
     codec::{DecodeError, Reader, Writer},
 };
@@ -97,7 +97,7 @@ fn encode(change: &Change, writer: &mut Writer) {
     writer.bytes(&change.key).u64(change.ts.0).u64(change.commit_ts.0);
     match &change.value {
         None => writer.u8(0),
-        Some(value) => writer.u8(1).bytes(value),
+        Some(value) => writer.u8(1).bytes(value).u64(Deadline::to_wire(change.deadline)),
     };
     match change.delta {
         None => writer.u8(0),
@@ -111,6 +111,7 @@ fn decode(reader: &mut Reader<'_>) -> Result<Change, DecodeError> {
     change.commit_ts = TimeStamp(reader.u64()?);
     if reader.u8()? == 1 {
         change.value = Some(reader.owned()?);
+        change.set_deadline(Deadline::from_wire(reader.u64()?));
     }
     if reader.u8()? == 1 {
         change.delta = Some(Digest(u128::from(reader.u64()?) << 64 | u128::from(reader.u64()?)));

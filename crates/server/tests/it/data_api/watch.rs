@@ -10,7 +10,7 @@ use server::Server;
 use testkit::http::send_http;
 use testkit::{WithDeadline as _, eventually};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
-use types::ApiMode;
+use types::{ApiMode, TimeStamp};
 
 use super::{
     contract::{Api, validate},
@@ -149,6 +149,25 @@ async fn watchers_of_different_prefixes_share_feeds_and_resume_from_their_own_to
             tokens[n] = events.token().await;
         }
         write("missed").await;
+    }
+}
+
+#[tokio::test]
+async fn expiry_reaches_own_and_shared_watchers_and_keeps_their_tokens_valid() {
+    let (server, _) = start(ApiMode::V2, |_| {}).await;
+    let txn = super::client(&server).await.txn();
+    let watchers = [open(&server, "prefix=k", "").await, open(&server, "prefix=k", "").await];
+    txn.put_with_ttl("k", "1", Duration::from_secs(3)).await.unwrap();
+
+    let mut tokens = Vec::new();
+    for mut events in watchers {
+        let expire_at_ms = events.expect("put").await.unwrap()["expire_at_ms"].as_u64().unwrap();
+        let deadline = TimeStamp::compose(expire_at_ms, 0);
+        assert_eq!(events.expect("delete").await.unwrap()["ts"], deadline.to_string());
+        tokens.push(events.token().await);
+    }
+    for token in tokens {
+        assert_eq!(open(&server, "prefix=k&once=true", &token).await.expect("put").await, None);
     }
 }
 

@@ -55,12 +55,24 @@ async fn ctrl_c_on_a_full_pipe_prints_a_token_that_loses_nothing() {
 }
 
 #[tokio::test]
+async fn put_shows_its_deadline_and_is_followed_by_a_delete() {
+    let cluster = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
+    let mut process = spawn(&cluster);
+    tinykv(&cluster, &["put", "w/a", "1", "--ttl", "3s"]);
+
+    let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
+    let put = lines.next().unwrap().unwrap();
+    assert!(put.starts_with("put     w/a  1  (expires 2"), "{put}");
+    assert_eq!(lines.next().unwrap().unwrap(), "delete  w/a");
+}
+
+#[tokio::test]
 async fn each_event_of_a_keyspace_is_one_line() {
     let cluster = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
     let run = |line: &str| tinykv(&cluster, &Vec::from_iter(line.split(' ')));
     run("keyspaces create shop");
     run("put w/other 1");
-    run("put --keyspace shop w/\\xff a\nb --ttl 1h");
+    run("put --keyspace shop --raw w/\\xff a\nb --ttl 1h");
     run("put --keyspace shop --txn w/t a\nb");
 
     let watch = |flags| run(&format!("watch w/ --keyspace shop --snapshot --once {flags}"));
