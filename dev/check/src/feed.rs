@@ -5,6 +5,8 @@
 //! The *generation* of a key is the number of its rewrites. A raw key has one version at timestamp
 //! zero, so each raw write is a rewrite.
 //!
+//! A put that no newer version has replaced by its deadline counts as deleted at that timestamp.
+//!
 //! No lock orders a rewrite with readers. A checkpoint must include the rewrites that were
 //! acknowledged before its timestamp was allocated, and may include later ones. A [`Replay`]
 //! therefore accepts any generation between these bounds.
@@ -17,7 +19,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{Verdict, Violation};
 
 /// The value of a version, or `None` for a deletion.
-pub type Value = Option<Vec<u8>>;
+pub type Value = Option<Put>;
+
+/// What a put stores.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Put {
+    /// The value.
+    pub bytes: Vec<u8>,
+    /// The timestamp from which the put reads like a deletion.
+    pub deadline: Option<u64>,
+}
 
 /// The committed history of all keys.
 #[derive(Debug, Default)]
@@ -85,6 +96,35 @@ struct Event {
     /// `None` for a reset.
     commit_ts: Option<u64>,
     value: Value,
+}
+
+impl Put {
+    /// Returns a put without a deadline.
+    pub fn new(bytes: &[u8]) -> Put {
+        Put { bytes: bytes.to_vec(), deadline: None }
+    }
+}
+
+impl Version {
+    /// Returns the value that this version has at `ts`.
+    fn value_at(&self, ts: u64) -> Value {
+        self.value.clone().filter(|put| put.deadline.is_none_or(|deadline| ts < deadline))
+    }
+
+    /// Returns the deadline, unless the version is already a deletion when it appears.
+    fn expiry_ts(&self) -> Option<u64> {
+        self.value.as_ref()?.deadline.filter(|deadline| *deadline > self.visible_ts)
+    }
+
+    /// Returns whether no rewrite has added or erased the version.
+    fn is_permanent(&self) -> bool {
+        self.added == 0 && self.erased.is_none()
+    }
+
+    /// Returns whether this version hides `other` at `ts`.
+    fn hides(&self, other: &Version, ts: u64) -> bool {
+        self.commit_ts > other.commit_ts && self.visible_ts <= ts
+    }
 }
 
 impl History {
@@ -194,9 +234,19 @@ impl KeyHistory {
                     && version.added <= generation
                     && version.erased.is_none_or(|erased| erased > generation)
             });
-            visible.max_by_key(|version| version.commit_ts)?.value.clone()
+            visible.max_by_key(|version| version.commit_ts)?.value_at(ts)
         };
         (self.generation_at(ts)..=self.generation).map(value_in).collect()
+    }
+
+    /// Returns whether a commit or an expiry may have given the key this value at `ts`.
+    fn has_event(&self, ts: u64, value: &Value) -> bool {
+        self.versions.iter().any(|version| {
+            let is_replaced =
+                || self.versions.iter().any(|it| it.is_permanent() && it.hides(version, ts));
+            let has_expired = version.expiry_ts() == Some(ts) && !is_replaced();
+            (version.visible_ts == ts || has_expired) && version.value_at(ts) == *value
+        })
     }
 
     fn violation(&self, property: &'static str, details: &str) -> Verdict {
@@ -228,8 +278,7 @@ impl Replay {
 
         // A failed compare-and-swap makes a raw feed report a key that may never have existed.
         let is_absent = ts == 0 && event.value.is_none();
-        let is_event = |it: &Version| it.visible_ts == commit_ts && it.value == event.value;
-        if !is_absent && !known.versions.iter().any(is_event) {
+        if !is_absent && !known.has_event(commit_ts, &event.value) {
             return known.violation("a feed delivers only committed writes", &format!("{event:?}"));
         }
 
@@ -299,18 +348,22 @@ impl Replay {
 }
 
 impl KeyReplay {
-    /// Checks that the versions in `(since, until]` were delivered, unless they are erased or hidden.
+    /// Checks that the commits and expiries in `(since, until]` were delivered, unless their versions
+    /// are erased or hidden.
     fn check_complete(&self, known: &KeyHistory, since: u64, until: u64) -> Verdict {
-        for version in known.versions.iter().filter(|it| it.added == 0 && it.erased.is_none()) {
-            let ts = version.visible_ts;
-            if ts <= since || ts > until {
-                continue;
+        for version in known.versions.iter().filter(|version| version.is_permanent()) {
+            let is_missing = |ts: &u64| {
+                let is_event = |event: &Event| event.ts == *ts && event.commit_ts == Some(*ts);
+                since < *ts
+                    && *ts <= until
+                    && !self.pending.iter().any(is_event)
+                    && !known.versions.iter().any(|other| other.hides(version, *ts))
+            };
+            if let Some(ts) = version.expiry_ts().filter(is_missing) {
+                let details = format!("expiry {ts} is missing at checkpoint {until}");
+                return known.violation("a feed delivers every expiry", &details);
             }
-
-            let hides =
-                |other: &Version| other.commit_ts > version.commit_ts && other.visible_ts <= ts;
-            let is_version = |event: &Event| event.ts == ts && event.commit_ts == Some(ts);
-            if !self.pending.iter().any(is_version) && !known.versions.iter().any(hides) {
+            if let Some(ts) = Some(version.visible_ts).filter(is_missing) {
                 let details = format!("commit {ts} is missing at checkpoint {until}");
                 return known.violation("a feed delivers every version", &details);
             }

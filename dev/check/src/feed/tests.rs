@@ -8,7 +8,7 @@ const KEY: &[u8] = b"k";
 fn start() -> (History, Replay) {
     let mut history = History::default();
     for ts in [5, 20, 30] {
-        history.key(KEY).commit(ts.into(), ts.into(), Some(vec![ts])).unwrap();
+        history.key(KEY).commit(ts.into(), ts.into(), Some(Put::new(&[ts]))).unwrap();
     }
     let mut replay = Replay::new([KEY.to_vec()], 10, Base::Known);
     replay.checkpoint(&mut history, 10).unwrap();
@@ -19,7 +19,7 @@ fn start() -> (History, Replay) {
 fn deliver(commits: &[u8]) -> Verdict {
     let (mut history, mut replay) = start();
     for &ts in commits {
-        replay.change(&mut history, KEY, ts.into(), ts.into(), Some(vec![ts]))?;
+        replay.change(&mut history, KEY, ts.into(), ts.into(), Some(Put::new(&[ts])))?;
     }
     replay.checkpoint(&mut history, 30)
 }
@@ -40,6 +40,28 @@ fn events_must_equal_the_commits() {
     let (mut history, mut replay) = start();
     let outside = replay.change(&mut history, b"other", 20, 20, None);
     assert_eq!(property(outside), "a feed stays in its ranges");
+}
+
+#[test]
+fn put_is_deleted_at_its_deadline_unless_it_is_replaced_first() {
+    let put = |deadline| Some(Put { deadline: Some(deadline), ..Put::new(b"v") });
+    let deliver = |events: &[(u64, Value)]| {
+        let mut history = History::default();
+        for (ts, deadline) in [(5, 20), (15, 25), (30, 30)] {
+            history.key(KEY).commit(ts, ts, put(deadline)).unwrap();
+        }
+        let mut replay = Replay::new([KEY.to_vec()], 10, Base::Known);
+        for (ts, value) in events {
+            replay.change(&mut history, KEY, *ts, *ts, value.clone())?;
+        }
+        replay.checkpoint(&mut history, 40)
+    };
+
+    deliver(&[(15, put(25)), (25, None), (30, None)]).unwrap();
+    assert_eq!(property(deliver(&[(15, put(25)), (30, None)])), "a feed delivers every expiry");
+    for wrong in [(15, Some(Put::new(b"v"))), (20, None), (26, None), (30, put(30))] {
+        assert_eq!(property(deliver(&[wrong])), "a feed delivers only committed writes");
+    }
 }
 
 #[test]
@@ -88,13 +110,13 @@ fn ingest_appears_at_its_own_timestamp() {
 fn raw_feed_may_skip_values_but_not_the_last_acknowledged_one() {
     let mut history = History::default();
     for value in 1..=4 {
-        history.key(KEY).overwrite(Some(vec![value]));
+        history.key(KEY).overwrite(Some(Put::new(&[value])));
     }
     history.key(KEY).acknowledge(3, 10);
 
     for value in 1..=4 {
         let mut replay = Replay::new([KEY.to_vec()], 0, Base::Sent);
-        replay.change(&mut history, KEY, 0, 0, Some(vec![value])).unwrap();
+        replay.change(&mut history, KEY, 0, 0, Some(Put::new(&[value]))).unwrap();
         assert_eq!(replay.checkpoint(&mut history, 11).is_ok(), value >= 3);
     }
 }

@@ -47,12 +47,13 @@ impl Simulation for Feeds {
 
 impl Options {
     /// Adapts the options to a run with feeds.
-    pub(super) fn add_feeds(&mut self, seed: Seed) {
+    pub(super) fn add_feeds(&mut self, seed: Seed, settings: Settings) {
         let rng = &mut seed.stream("feeds");
-        let key_mode = if rng.chance(0.3) { KeyMode::Raw } else { KeyMode::Txn };
+        let is_raw = rng.chance(0.3) && !settings.has_expiry;
+        let key_mode = if is_raw { KeyMode::Raw } else { KeyMode::Txn };
         // Without rewrites, every reset of a transactional feed is a violation.
         let rewrite_probability = *pick(rng, &[0.0, 0.03, 0.2]);
-        self.feed = Some(FeedWorkload { key_mode, rewrite_probability });
+        self.feed = Some(FeedWorkload { key_mode, rewrite_probability, has_deadlines: false });
 
         self.store.resolve_ticks = *pick(rng, &[3, 10, 10, 50]);
         self.store.log_hold_ticks = *pick(rng, &[0, 20, 3_000]);

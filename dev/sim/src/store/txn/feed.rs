@@ -34,6 +34,8 @@ pub(in crate::store) struct FeedWorkload {
     pub(in crate::store) key_mode: KeyMode,
     /// The probability that a write of scratch keys is an ingest or a range deletion.
     pub(in crate::store) rewrite_probability: f64,
+    /// Whether keys expire. Scratch keys then get deadlines, and consumers track only a few.
+    pub(in crate::store) has_deadlines: bool,
 }
 
 /// The progress of a consumer.
@@ -55,6 +57,7 @@ impl Txns {
             let consumer = Consumer {
                 client: Rc::new(self.client(world).without_crashes()),
                 key_mode: workload.key_mode,
+                has_deadlines: workload.has_deadlines,
                 keys: self.written_keys(workload.key_mode),
                 recorder: world.harness.feed_recorder.clone(),
                 barriers: Rc::clone(&self.barriers),

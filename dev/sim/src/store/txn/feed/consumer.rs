@@ -5,7 +5,7 @@
 
 use std::{future::Future, pin::Pin, rc::Rc, time::Duration};
 
-use check::feed::{Base, Replay};
+use check::feed::{Base, Put, Replay};
 use client::{
     Error, KeyLayout, RegionCache,
     changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start},
@@ -33,6 +33,7 @@ type InFlight = Vec<Pin<Box<dyn Future<Output = Input>>>>;
 pub(super) struct Consumer {
     pub(super) client: Rc<Client>,
     pub(super) key_mode: KeyMode,
+    pub(super) has_deadlines: bool,
     /// All keys that the workloads write, in order.
     pub(super) keys: Vec<Bytes>,
     pub(super) recorder: FeedRecorder,
@@ -112,6 +113,9 @@ impl Consumer {
         options.limits.scan_records = *pick(rng, &[8, 50, 10_000]);
         options.limits.log_bytes = *pick(rng, &[500, 5_000, 1 << 20]);
         options.limits.polls = *pick(rng, &[1, 3, 64]);
+        if self.has_deadlines {
+            options.deadline_bytes = *pick(rng, &[0, 1, 500, 1 << 20, 1 << 20]);
+        }
         options
     }
 
@@ -245,7 +249,10 @@ impl Subscription<'_> {
         let replay = self.replay.as_mut().expect("a feed with events should have cursors");
         self.consumer.recorder.check(|history| match event {
             Event::Change(change) => {
-                let value = change.value.as_ref().map(|value| value.to_vec());
+                let value = change.value.as_ref().map(|value| Put {
+                    bytes: value.to_vec(),
+                    deadline: change.expire_at_ms.map(|ms| TimeStamp::compose(ms, 0).0),
+                });
                 replay.change(history, &change.key, change.ts.0, change.commit_ts.0, value)
             }
             Event::Reset { range, ts } => replay.reset(history, ts.0, |key| range.contains(key)),

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use check::feed::History;
+use check::feed::{History, Put};
 use txn::{Write, WriteKind};
 use types::{Bytes, Cf, KeyMode, Modify, RegionId, TimeStamp, sync::Mutex};
 
@@ -92,7 +92,7 @@ impl State {
     /// Records a raw change, and returns its keys.
     fn record_raw(&mut self, change: &Modify) -> Vec<Vec<u8>> {
         let (keys, value) = match change {
-            Modify::Put { key, value, .. } => (vec![key.to_vec()], Some(value.to_vec())),
+            Modify::Put { key, value, .. } => (vec![key.to_vec()], Some(Put::new(value))),
             Modify::Delete { key, .. } => (vec![key.to_vec()], None),
             Modify::DeleteRange { range, .. } => {
                 let keys = self.history.keys().filter(|key| range.contains(key));
@@ -134,7 +134,10 @@ impl State {
     fn record_write(&mut self, key: &[u8], commit_ts: u64, write: &Write) {
         let long_value = || &self.values[&txn::Key::new(key.to_vec()).at(write.start_ts)];
         let value = match write.kind {
-            WriteKind::Put => Some(write.short_value.as_ref().unwrap_or_else(long_value).to_vec()),
+            WriteKind::Put => Some(Put {
+                bytes: write.short_value.as_ref().unwrap_or_else(long_value).to_vec(),
+                deadline: write.deadline.map(|deadline| deadline.ts().0),
+            }),
             WriteKind::Delete => None,
             WriteKind::Lock | WriteKind::Rollback => return,
         };

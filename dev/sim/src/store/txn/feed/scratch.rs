@@ -1,18 +1,18 @@
 //! Writes, deletes, ingests and erases *scratch keys*. Only the feed checker reads these keys,
 //! because a range deletion breaks the guarantees of transactions.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use client::txn::{
     Command, CommitMode,
     command::{Mutation, Op, Prewrite},
 };
-use types::{Bytes, KeyMode, KeyRange, TimeStamp, key::prefix_end};
+use types::{Bytes, Deadline, KeyMode, KeyRange, TimeStamp, key::prefix_end};
 
 use super::FeedWorkload;
 use crate::{
     counts::count,
-    rng::pick,
+    rng::{log_uniform, pick},
     store::txn::{
         Extension,
         client::Client,
@@ -113,6 +113,7 @@ impl Writer {
                 key: key.clone(),
                 value: value.into(),
                 is_locked: false,
+                deadline: self.deadline(start_ts).filter(|_| op == Op::Put),
             }],
             size: 1,
             primary: key,
@@ -120,10 +121,20 @@ impl Writer {
             for_update_ts: TimeStamp::ZERO,
             ttl_ms: self.client.ttl().as_millis() as u64,
             min_commit_ts: TimeStamp(start_ts.0 + 1),
+            max_commit_ts: TimeStamp::ZERO,
             mode: CommitMode::OnePhase,
             secondaries: Vec::new(),
             is_retry: false,
         })
+    }
+
+    /// Returns a random deadline or none. The shortest ones pass before their put commits.
+    fn deadline(&self, start_ts: TimeStamp) -> Option<Deadline> {
+        if !self.workload.has_deadlines || self.client.chance(0.3) {
+            return None;
+        }
+        let ttl = Duration::from_secs_f64(log_uniform(&mut self.client.rng(), 1e-3, 10.0));
+        Some(Deadline::after(start_ts, ttl).expect("the TTL should be valid"))
     }
 
     fn extension(&self) -> Extension {
