@@ -14,7 +14,7 @@ mod visit;
 use std::{cmp::Ordering, fmt, mem};
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
+use types::{Bytes, Cf, Deadline, KeyRange, TimeStamp, codec::DecodeError};
 
 use crate::{
     LastChange,
@@ -22,7 +22,7 @@ use crate::{
     layout::{self, Key},
     lock::Lock,
     read::{KvPair, LockVerdict, Read, changes_value},
-    reader::{current_record, decode_lock, load_value, user_key, value_missing},
+    reader::{current_record, decode_key, decode_lock, load_value, user_key, value_missing},
     write::{Write, WriteKind},
 };
 
@@ -61,12 +61,38 @@ pub struct Cursor<'a> {
     /// visited key.
     is_at_newest: bool,
     has_met_newer_data: bool,
+    /// The earliest deadline of the pairs so far.
+    earliest_deadline: Option<Deadline>,
     /// The user key of the current pair.
     key: Vec<u8>,
     value: Value,
+    lifetime: Lifetime,
     copied: Vec<u8>,
     is_page_due: Option<&'a dyn Fn() -> bool>,
     resume_key: Option<Bytes>,
+}
+
+/// The timestamps between which a put is visible. See [`KvPair`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lifetime {
+    commit_ts: TimeStamp,
+    deadline: Option<Deadline>,
+}
+
+impl Lifetime {
+    /// Returns the pair of the put that has this lifetime.
+    pub(crate) fn pair(self, key: &[u8], value: Bytes) -> KvPair {
+        let Lifetime { commit_ts, deadline } = self;
+        KvPair { key: Bytes::copy_from_slice(key), value, commit_ts, deadline }
+    }
+
+    /// Lowers `earliest` to the deadline, if there is one.
+    #[inline]
+    fn bound(self, earliest: &mut Option<Deadline>) {
+        if let Some(deadline) = self.deadline {
+            *earliest = Some(earliest.map_or(deadline, |earliest| earliest.min(deadline)));
+        }
+    }
 }
 
 /// The location of the current pair's value.
@@ -132,8 +158,10 @@ impl<'a> Read<'a> {
             encoded: Vec::new(),
             is_at_newest: false,
             has_met_newer_data: false,
+            earliest_deadline: None,
             key: Vec::new(),
             value: Value::InRecord(0),
+            lifetime: Lifetime::default(),
             copied: Vec::new(),
             is_page_due: None,
             resume_key: None,
@@ -165,11 +193,27 @@ impl<'a> Cursor<'a> {
         if self.advance()? { Ok(Some((&self.key, self.value()))) } else { Ok(None) }
     }
 
-    /// Returns true if a key visited so far has a write record above the read timestamp, or is
-    /// locked for a put or a delete. Otherwise, a later read of the same snapshot yields the same
-    /// pairs at any isolation level, unless one of the two reads ignores later ingests.
+    /// Returns true if a key visited so far has a write record above the read timestamp, is locked
+    /// for a put or a delete, or will expire. Otherwise, a later read of the same snapshot yields the
+    /// same pairs at any isolation level, unless one of the two reads ignores later ingests.
     pub fn has_met_newer_data(&self) -> bool {
-        self.has_met_newer_data
+        self.has_met_newer_data || self.earliest_deadline.is_some()
+    }
+
+    /// Returns the earliest deadline of the pairs so far.
+    pub(crate) fn earliest_deadline(&self) -> Option<Deadline> {
+        self.earliest_deadline
+    }
+
+    /// Returns the most recently visited user key.
+    pub(crate) fn visited_key(&self) -> Result<Bytes> {
+        decode_key(Cf::Write, &self.encoded)
+    }
+
+    /// Moves past the current pair, and returns the first unread user key in scan order.
+    pub(crate) fn first_unread_key(&mut self) -> Result<Option<Bytes>> {
+        self.leave_pair()?;
+        self.next_user_key()
     }
 
     /// Advances to the next pair, and returns false at the end of the range. Fails like
@@ -177,12 +221,7 @@ impl<'a> Cursor<'a> {
     pub(crate) fn advance(&mut self) -> Result<bool> {
         let mut missing_keys = 0;
         loop {
-            // The forward fast path stays on its record, because the value is borrowed from it.
-            if mem::take(&mut self.is_at_newest) {
-                self.records.next()?;
-                self.skip_versions()?;
-            }
-
+            self.leave_pair()?;
             if missing_keys >= skip::RUN_KEYS_MIN {
                 missing_keys = 0;
                 self.skip_deleted()?;
@@ -203,6 +242,7 @@ impl<'a> Cursor<'a> {
                 None => self.read_slow(next)?,
             };
             if exists {
+                self.lifetime.bound(&mut self.earliest_deadline);
                 return Ok(true);
             }
             missing_keys += 1;
@@ -216,7 +256,17 @@ impl<'a> Cursor<'a> {
             (Value::InDefaultCf, Some(values)) => values.value_bytes(),
             _ => Bytes::copy_from_slice(self.value()),
         };
-        KvPair { key: Bytes::copy_from_slice(&self.key), value }
+        self.lifetime.pair(&self.key, value)
+    }
+
+    /// The forward fast path stays on its record, because the value is borrowed from it.
+    #[inline]
+    fn leave_pair(&mut self) -> Result<()> {
+        if mem::take(&mut self.is_at_newest) {
+            self.records.next()?;
+            self.skip_versions()?;
+        }
+        Ok(())
     }
 
     fn value(&self) -> &[u8] {
@@ -274,10 +324,11 @@ impl<'a> Cursor<'a> {
 
         replace(&mut self.encoded, encoded);
         self.is_at_newest = true;
-        if write.kind == WriteKind::Delete {
+        if write.kind == WriteKind::Delete || !self.read.is_live(write.deadline)? {
             return Ok(Some(false));
         }
 
+        self.lifetime = Lifetime { commit_ts, deadline: write.deadline };
         let start_ts = write.start_ts;
         let short = write.short_value.map(<[u8]>::len);
         self.decode_key()?;
@@ -302,12 +353,14 @@ impl<'a> Cursor<'a> {
         // inline.
         let mut put: Option<(TimeStamp, bool)> = None;
         for _ in 0..STEPS_BEFORE_SEEK {
-            if split_write_key(self.records.key())?.1 <= self.read.version {
+            let (_, commit_ts) = split_write_key(self.records.key())?;
+            if commit_ts <= self.read.version {
                 let write = view(&*self.records)?;
                 match write.kind {
                     WriteKind::Put => {
                         replace(&mut self.copied, write.short_value.unwrap_or_default());
                         put = Some((write.start_ts, write.short_value.is_some()));
+                        self.lifetime = Lifetime { commit_ts, deadline: write.deadline };
                     }
                     WriteKind::Delete => put = None,
                     WriteKind::Lock | WriteKind::Rollback => {}
@@ -322,6 +375,9 @@ impl<'a> Cursor<'a> {
 
             // The iterator has left the key, so `put` is final.
             let Some((start_ts, is_inline)) = put else { return Ok(Some(false)) };
+            if !self.read.is_live(self.lifetime.deadline)? {
+                return Ok(Some(false));
+            }
             self.decode_key()?;
             self.value = if self.options.key_only {
                 Value::InRecord(0)
@@ -368,7 +424,8 @@ impl<'a> Cursor<'a> {
         Ok(true)
     }
 
-    /// Returns the visible value of `key`, or an error if a lock or a conflict blocks the read.
+    /// Returns the visible value of `key`, and sets its `lifetime`. Returns an error if a lock or a
+    /// conflict blocks the read.
     fn value_of(
         &mut self,
         key: &Key,
@@ -379,23 +436,28 @@ impl<'a> Cursor<'a> {
             self.has_met_newer_data = true;
         }
 
-        let (short, start_ts) = if let Some(lock) = lock
+        let (short, start_ts, commit_ts, deadline) = if let Some(lock) = lock
             && matches!(self.read.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
             match lock.write_kind() {
-                Some(WriteKind::Put) => (lock.short_value, lock.start_ts),
+                Some(WriteKind::Put) => {
+                    (lock.short_value, lock.start_ts, TimeStamp::ZERO, lock.deadline)
+                }
                 _ => return Ok(None),
             }
         } else if has_records
-            && let Some(write) = self.visible_change(key)?
+            && let Some((commit_ts, write)) = self.visible_change(key)?
             && write.kind == WriteKind::Put
         {
-            (write.short_value, write.start_ts)
+            (write.short_value, write.start_ts, commit_ts, write.deadline)
         } else {
             return Ok(None);
         };
 
-        if self.options.key_only {
+        self.lifetime = Lifetime { commit_ts, deadline };
+        if !self.read.is_live(deadline)? {
+            Ok(None)
+        } else if self.options.key_only {
             Ok(Some(Bytes::new()))
         } else {
             load_value(self.snapshot, key, short, start_ts).map(Some)
@@ -404,7 +466,7 @@ impl<'a> Cursor<'a> {
 
     /// Returns the put or delete of `key` that is visible to the read. The `records` iterator must
     /// be on a version of `key`.
-    fn visible_change(&mut self, key: &Key) -> Result<Option<Write>> {
+    fn visible_change(&mut self, key: &Key) -> Result<Option<(TimeStamp, Write)>> {
         if self.read.checks_for_newer() {
             let mut found = self.records.seek(&key.at(TimeStamp::MAX))?;
             while let Some((commit_ts, write)) = self.record_of(key, found)?
@@ -421,7 +483,7 @@ impl<'a> Cursor<'a> {
         let mut found = self.find_version(key)?;
         while let Some((commit_ts, write)) = self.record_of(key, found)? {
             if self.read.sees(&write) {
-                return Ok(Some(write));
+                return Ok(Some((commit_ts, write)));
             }
             found = match write.last_change {
                 LastChange::None => return Ok(None),

@@ -90,20 +90,25 @@ impl DuplicateScan {
         Ok((found, None))
     }
 
-    /// Returns the puts of a key, newest first. Stops at a delete, or after the first put at or
-    /// below `since`. The iterator must be on the key's newest record.
+    /// Returns the puts of a key, newest first. Stops at a delete, at a put that expired before it
+    /// was replaced, or after the first put at or below `since`. The iterator must be on the key's
+    /// newest record.
     fn read_puts(
         &self,
         snapshot: &dyn Snapshot,
         records: &mut dyn Iter,
         encoded: &[u8],
     ) -> Result<Vec<(TimeStamp, Write)>> {
-        let mut puts = Vec::new();
+        let mut puts: Vec<(TimeStamp, Write)> = Vec::new();
         while let Some((ts, write)) = current_record(records, is_at(records, encoded))? {
             match write.kind {
                 WriteKind::Lock | WriteKind::Rollback => {}
                 WriteKind::Delete => break,
                 WriteKind::Put => {
+                    let replaced_at = puts.last().map_or(ts, |(newer_ts, _)| *newer_ts);
+                    if !write.is_live_at(replaced_at) {
+                        break;
+                    }
                     if !puts.is_empty() {
                         snapshot.add_response_bytes(records.value().len())?;
                     }
@@ -130,7 +135,7 @@ fn is_ingested_again(
     older: &Write,
 ) -> Result<bool> {
     let arrived_later = older.ingest_ts().is_some_and(|ts| ts >= *newer_commit_ts);
-    if !arrived_later || newer.ingest_ts().is_some() {
+    if !arrived_later || newer.ingest_ts().is_some() || newer.deadline != older.deadline {
         return Ok(false);
     }
 

@@ -1,5 +1,5 @@
-//! Remembers runs of deleted keys, so that scans can skip them until GC removes them. A queue would
-//! otherwise step over every finished job to find the next one.
+//! Remembers runs of deleted or expired keys, so that scans can skip them until GC removes them. A queue
+//! would otherwise step over every finished job to find the next one.
 //!
 //! A *segment* is a range of the `write` column family that a scan has found empty: every record is at
 //! or below the scan's timestamp, and no key exists. That stays true at later timestamps until a record
@@ -41,6 +41,8 @@ pub struct EmptyRanges {
     finished: AtomicU64,
     /// The highest timestamp of any report.
     newest_ts: AtomicU64,
+    /// Whether any report has had an expired key.
+    has_expired: AtomicBool,
 }
 
 /// A read's access to the empty ranges.
@@ -123,6 +125,17 @@ impl Hints<'_> {
     /// of a read at `TimeStamp::MAX`.
     pub(crate) fn newest_ts(&self) -> TimeStamp {
         TimeStamp(self.ranges.newest_ts.load(SeqCst))
+    }
+
+    /// Announces that the next report has an expired key.
+    pub(crate) fn note_expired(&self) {
+        self.ranges.has_expired.store(true, SeqCst);
+    }
+
+    /// Returns whether a segment may have expired keys. A read at `TimeStamp::MAX` must not skip
+    /// those, because it ignores the locks of some renewals that can commit below the deadline.
+    pub(crate) fn may_hide_expired(&self) -> bool {
+        self.ranges.has_expired.load(SeqCst)
     }
 
     /// Returns the nearest range in scan order that a read at `ts` may skip. It may contain `key`.

@@ -38,6 +38,10 @@ pub enum Error {
         /// The start timestamp of the transaction that wrote the value.
         start_ts: TimeStamp,
     },
+    /// A read at `TimeStamp::MAX` cannot tell whether a deadline has passed. The caller must
+    /// [repeat](crate::Read::repeated_at) the read at a current timestamp.
+    #[error("cannot read a key with a deadline at the maximum timestamp")]
+    NeedsTimestamp,
     /// The request failed because of the state of a key, such as a lock or a write conflict.
     #[error(transparent)]
     Key(#[from] KeyError),

@@ -1,8 +1,9 @@
 //! MVCC garbage collection: decides which versions can be removed.
 //!
 //! No transaction reads below the *safe point*. For each key, GC finds the newest put or delete at
-//! or below the safe point, and keeps that record if it is a put. GC removes all other records at
-//! or below the safe point, including lock and rollback records, with two exceptions:
+//! or below the safe point, and keeps that record if it is a put that has not expired by then. GC
+//! removes all other records at or below the safe point, including lock and rollback records, with
+//! two exceptions:
 //!
 //! - A transaction that starts exactly at the safe point is still valid, as in TiDB. Its rollback
 //!   record stays, so that a delayed prewrite still fails.
@@ -19,6 +20,8 @@
 //! result, rewriting a record to flag an overlapped rollback cannot resurrect a version that
 //! another replica has removed. TiKV needs a GC fence to handle that case, because its replicas
 //! collect garbage independently during compaction.
+
+use std::time::Duration;
 
 use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, marks::mutant};
@@ -43,10 +46,25 @@ pub struct Examined {
     /// The size of the deletions that remove the key's garbage, or 0 if the key has none.
     pub deletion_bytes: usize,
     /// A lower bound of the next safe point at which the remaining records contain garbage. It is
-    /// `None` if at most a single put remains.
+    /// `None` if at most a single put remains, whose end `expiry` describes.
     pub due: Option<TimeStamp>,
     /// While the remaining records can contain garbage, one of them has at least this engine
     /// sequence number. That stays true if another leader removes some of them.
+    pub sequence: u64,
+    /// The expiry of the key's latest change, if that remains and has a deadline. It is separate
+    /// from `due`, because the put may be much older than the records that cause other garbage.
+    pub expiry: Option<Expiry>,
+}
+
+/// A put that becomes garbage without another write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Expiry {
+    /// A lower bound of the safe point at which the put is garbage.
+    pub due: TimeStamp,
+    /// The time from the put's commit to its deadline.
+    pub ttl: Duration,
+    /// The put's engine sequence number.
     pub sequence: u64,
 }
 
@@ -63,11 +81,13 @@ struct Forecast {
     /// The commit timestamp of the previous record.
     previous_ts: Option<TimeStamp>,
     due: Option<TimeStamp>,
-    /// The lowest sequence number of a put. A single put is never garbage, so a scan need not find
-    /// this one. It is usually much older than the records that overwrite it.
+    /// The lowest sequence number of a put. A single put is not garbage before its `expiry`, so a
+    /// scan need not find this one. It is usually much older than the records that overwrite it.
     first_put: Option<u64>,
     /// The lowest sequence number of the other records.
     sequence: Option<u64>,
+    has_change: bool,
+    expiry: Option<Expiry>,
 }
 
 /// What GC does with a write record.
@@ -77,7 +97,8 @@ enum Verdict {
     /// Keep all records of the key, whatever their own verdicts.
     KeepAll,
     Remove,
-    /// Remove this delete after the older versions, which would otherwise become visible again.
+    /// Remove this delete or expired put after the older versions, which would otherwise become
+    /// visible again.
     RemoveLast,
 }
 
@@ -110,12 +131,14 @@ impl Classifier {
             return Verdict::Keep;
         }
 
-        match write.kind {
-            WriteKind::Put if is_visible && !mutant!("txn_gc_removes_visible_version") => {
-                Verdict::Keep
-            }
-            WriteKind::Delete if is_visible => Verdict::RemoveLast,
-            _ => Verdict::Remove,
+        if !is_visible {
+            Verdict::Remove
+        } else if !write.is_live_at(self.safe_point) {
+            Verdict::RemoveLast
+        } else if mutant!("txn_gc_removes_visible_version") {
+            Verdict::Remove
+        } else {
+            Verdict::Keep
         }
     }
 }
@@ -139,9 +162,9 @@ impl Examiner {
             let (_, commit_ts) = split_write_key(records.key())?;
             let write = view(records)?;
             let sequence = records.sequence();
-            all.add(commit_ts, write.kind, sequence);
+            all.add(commit_ts, &write, sequence);
             match classifier.classify(commit_ts, &write) {
-                Verdict::Keep => kept.add(commit_ts, write.kind, sequence),
+                Verdict::Keep => kept.add(commit_ts, &write, sequence),
                 Verdict::KeepAll => keeps_all_until = keeps_all_until.max(write.ingested_by),
                 Verdict::Remove | Verdict::RemoveLast => {
                     let deletions = 1 + usize::from(has_long_value(&write));
@@ -156,20 +179,35 @@ impl Examiner {
 
         if let Some(until) = keeps_all_until {
             examined.deletion_bytes = 0;
-            kept = Forecast { due: all.due.map(|due| due.max(until)), ..all };
+            let expiry = all.expiry.map(|it| Expiry { due: it.due.max(until), ..it });
+            kept = Forecast { due: all.due.map(|due| due.max(until)), expiry, ..all };
         }
-        Ok(Examined { due: kept.due, sequence: kept.sequence.unwrap_or(0), ..examined })
+        let sequence = kept.sequence.unwrap_or(0);
+        Ok(Examined { due: kept.due, sequence, expiry: kept.expiry, ..examined })
     }
 }
 
 impl Forecast {
-    fn add(&mut self, commit_ts: TimeStamp, kind: WriteKind, mut sequence: u64) {
-        // A put becomes garbage when the safe point reaches a newer record. Other records become
-        // garbage on their own.
-        let newer_ts = self.previous_ts.replace(commit_ts);
-        self.due = if kind == WriteKind::Put { newer_ts } else { Some(commit_ts) };
+    fn add<V>(&mut self, commit_ts: TimeStamp, write: &Write<V>, mut sequence: u64) {
+        let expiry = write.deadline.map(|deadline| Expiry {
+            due: deadline.ts().max(commit_ts),
+            ttl: deadline.remaining(commit_ts),
+            sequence,
+        });
+        if write.is_change() && !self.has_change {
+            self.has_change = true;
+            self.expiry = expiry;
+        }
 
-        if kind == WriteKind::Put {
+        // A put becomes garbage when the safe point reaches a newer record or the put's deadline.
+        // Other records become garbage on their own.
+        let newer_ts = self.previous_ts.replace(commit_ts);
+        self.due = match write.kind {
+            WriteKind::Put => newer_ts.map(|ts| expiry.map_or(ts, |expiry| expiry.due.min(ts))),
+            _ => Some(commit_ts),
+        };
+
+        if write.kind == WriteKind::Put {
             let Some(first_put) = self.first_put.replace(sequence) else { return };
             self.first_put = Some(first_put.min(sequence));
             sequence = first_put.max(sequence);

@@ -64,6 +64,11 @@
 //!   locks. A pessimistic lock is exclusive or [`shared`].
 //! - [`pipelined`]: the transaction prewrites its keys in several flushes while it still runs.
 //!
+//! # Deadlines
+//!
+//! A put can carry a [`Deadline`](types::Deadline). Reads at or above the deadline see a deletion, and
+//! GC removes the put once the safe point reaches the deadline. Expiry writes no record.
+//!
 //! # Crate structure
 //!
 //! - [`lock`] and [`mod@write`] define the records and their encodings.
@@ -123,8 +128,8 @@ pub use layout::Key;
 pub use lock::{Lock, LockKind};
 pub use lock_wait::LockWaits;
 #[cfg(feature = "mutants")]
-pub use mutants::{CLOCK_MUTANTS, MUTANTS, SCAN_MUTANTS};
-pub use read::{FoundKey, Isolation, KvPair, Read};
+pub use mutants::{CLOCK_MUTANTS, EXPIRY_MUTANTS, MUTANTS, SCAN_MUTANTS};
+pub use read::{FoundKey, Isolation, KvPair, Read, Version};
 pub use reader::{Reader, TxnRecord};
 pub use scanner::{ScanOptions, ScanPage};
 pub use write::{SHORT_VALUE_MAX, Write, WriteKind};

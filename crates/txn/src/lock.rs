@@ -2,7 +2,7 @@
 //! primary key, where other clients can look up the transaction's outcome.
 
 use types::{
-    Bytes, TimeStamp,
+    Bytes, Deadline, TimeStamp,
     codec::{DecodeError, Reader, Writer},
 };
 
@@ -12,7 +12,7 @@ use crate::{
     layout::Key,
     resolved::{NotCommittedUntil, not_committed_until},
     shared::{self, Sharing},
-    write::{WriteKind, put_short, read_short, read_version},
+    write::{WriteKind, put_short, read_deadline, read_short, read_version},
 };
 
 /// The format version of ordinary locks.
@@ -23,7 +23,8 @@ pub(crate) const EXTENDED_VERSION: u8 = 2;
 const HAS_SHORT_VALUE: u8 = 1;
 const USES_ASYNC_COMMIT: u8 = 2;
 const IS_LOCKED_WITH_CONFLICT: u8 = 4;
-const FLAGS: u8 = HAS_SHORT_VALUE | USES_ASYNC_COMMIT | IS_LOCKED_WITH_CONFLICT;
+const HAS_DEADLINE: u8 = 8;
+const FLAGS: u8 = HAS_SHORT_VALUE | USES_ASYNC_COMMIT | IS_LOCKED_WITH_CONFLICT | HAS_DEADLINE;
 
 /// The operation that a transaction intends to perform on a locked key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub struct Lock {
     pub ttl: u64,
     /// The value to write, if it is short enough to be stored inline.
     pub short_value: Option<Bytes>,
+    /// The deadline of a put. The lock stores it, because any client can commit the lock.
+    pub deadline: Option<Deadline>,
     /// The timestamp at which a pessimistic transaction locked the key. Zero for optimistic
     /// transactions.
     pub for_update_ts: TimeStamp,
@@ -92,6 +95,7 @@ impl Lock {
             start_ts,
             ttl,
             short_value: None,
+            deadline: None,
             for_update_ts: TimeStamp::ZERO,
             txn_size: 0,
             min_commit_ts: TimeStamp::ZERO,
@@ -163,7 +167,8 @@ impl Lock {
         let secondaries: usize = self.secondaries.iter().map(|key| 4 + key.len()).sum();
         let lists = secondaries + 8 * self.rollback_ts.len();
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
-        header + self.primary.len() + lists + self.last_change.encoded_len() + short
+        let deadline = self.deadline.map_or(0, |_| 8);
+        header + self.primary.len() + lists + self.last_change.encoded_len() + deadline + short
     }
 
     /// Encodes all fields except `sharing`.
@@ -177,6 +182,9 @@ impl Lock {
         }
         if self.is_locked_with_conflict {
             flags |= IS_LOCKED_WITH_CONFLICT;
+        }
+        if self.deadline.is_some() {
+            flags |= HAS_DEADLINE;
         }
 
         let kind = match self.kind {
@@ -204,6 +212,9 @@ impl Lock {
             out.u64(ts.0);
         }
         self.last_change.write(&mut out);
+        if let Some(deadline) = self.deadline {
+            out.u64(deadline.ts().0);
+        }
 
         let mut out = out.finish();
         if let Some(value) = &self.short_value {
@@ -295,6 +306,8 @@ impl Lock {
         let rollback_ts =
             (0..from.u32()?).map(|_| from.u64().map(TimeStamp)).collect::<Result<_, _>>()?;
         let last_change = LastChange::read(&mut from)?;
+        let deadline =
+            if flags & HAS_DEADLINE == 0 { None } else { Some(read_deadline(&mut from)?) };
         let short_value = match flags & HAS_SHORT_VALUE {
             0 => None,
             _ => Some(own(read_short(&mut from)?)),
@@ -307,6 +320,7 @@ impl Lock {
             start_ts,
             ttl,
             short_value,
+            deadline,
             for_update_ts,
             txn_size,
             min_commit_ts,
@@ -412,6 +426,19 @@ mod tests {
             2, 0, 0, 0, 0, 0, 0, 0, 7,
             1, b'v',
         ]);
+    }
+
+    #[test]
+    fn deadline_adds_a_flag_and_precedes_the_value() {
+        let lock = Lock { deadline: Deadline::at_unix_ms(1).ok(), ..lock_with_all_fields() };
+        let mut expected = lock_with_all_fields().encode().to_vec();
+        expected[2] = 15;
+        expected.truncate(expected.len() - 2);
+        expected.extend([0, 0, 0, 0, 0, 4, 0, 0, 1, b'v']);
+
+        assert_eq!(lock.encode(), expected);
+        assert_eq!(lock.holder_len(), expected.len());
+        assert_eq!(Lock::decode(&expected), Ok(lock));
     }
 
     #[test]

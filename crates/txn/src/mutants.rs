@@ -65,6 +65,12 @@ pub const CLOCK_MUTANTS: &[(&str, &str)] = &[
     ("txn_future_timestamp_is_accepted", "a read from the future hides an acknowledged write"),
 ];
 
+/// The mutants that need transactional keys with deadlines.
+pub const EXPIRY_MUTANTS: &[(&str, &str)] = &[
+    ("txn_cache_outlives_deadline", "the row cache's newest version is read after its deadline"),
+    ("txn_insert_ignores_deadline", "an insert fails because of a key that has expired"),
+];
+
 /// The mutants that need scans of deleted and rewritten keys, as in the serializable simulation.
 pub const SCAN_MUTANTS: &[(&str, &str)] =
     &[("txn_scan_skips_rewritten_keys", "a scan misses a key that was deleted and written again")];

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, sync::Mutex};
 
-use crate::{Key, KvPair, LockKind, Reader, Result};
+use crate::{Key, KvPair, LockKind, Read, Reader, Result};
 
 /// The maximum number of transactions in [`CommitBounds`]. A cluster runs only a few pipelined
 /// transactions at a time, so most entries of a full table were left by clients that crashed.
@@ -32,9 +32,15 @@ pub fn read_flushed(
         let key = Key::new(user_key.clone());
         let Some(lock) = reader.load_lock(&key)? else { continue };
         if lock.start_ts == start_ts && matches!(lock.kind, LockKind::Put | LockKind::Delete) {
-            let value = reader.value_of_lock(&key, lock)?.unwrap_or_default();
+            let version = reader.version_of_lock(&key, lock, &Read::at(start_ts))?;
+            let (value, deadline) = version.map(|it| (it.value, it.deadline)).unwrap_or_default();
             snapshot.add_response_bytes(user_key.len() + value.len())?;
-            pairs.push(KvPair { key: user_key.clone(), value });
+            pairs.push(KvPair {
+                key: user_key.clone(),
+                value,
+                commit_ts: TimeStamp::ZERO,
+                deadline,
+            });
         }
     }
     Ok(pairs)

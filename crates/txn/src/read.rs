@@ -2,14 +2,15 @@
 //!
 //! Before calling into this module or [`cursor`](crate::cursor), the executor must do three things
 //! in order: raise `max_ts` to the read timestamp, check [`Concurrency`](crate::Concurrency) for
-//! in-memory locks, and take the snapshot.
+//! in-memory locks, and take the snapshot. If a read fails with [`Error::NeedsTimestamp`], the
+//! executor repeats all steps at a current timestamp.
 
 use engine::Snapshot;
-use types::{Bytes, TimeStamp, marks::mutant};
+use types::{Bytes, Deadline, TimeStamp, marks::mutant};
 
 use crate::{
     Hints,
-    error::{ConflictReason, KeyError, Result},
+    error::{ConflictReason, Error, KeyError, Result},
     flashback::Fence,
     layout::Key,
     lock::{Lock, LockKind},
@@ -34,7 +35,7 @@ pub enum Isolation {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Read<'a> {
     /// The read timestamp. Commits at or below it are visible. `TimeStamp::MAX` reads the latest
-    /// version.
+    /// version, unless that version has a deadline.
     pub version: TimeStamp,
     /// The isolation level.
     pub isolation: Isolation,
@@ -60,6 +61,17 @@ pub(crate) enum LockVerdict {
     ReadThrough,
 }
 
+/// The put that a point read has found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Version {
+    /// The value.
+    pub value: Bytes,
+    /// The commit timestamp, or zero if the value comes from a lock.
+    pub commit_ts: TimeStamp,
+    /// The deadline, which is above the read timestamp.
+    pub deadline: Option<Deadline>,
+}
+
 /// A key/value pair returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvPair {
@@ -67,11 +79,21 @@ pub struct KvPair {
     pub key: Bytes,
     /// The value, which is empty in a key-only scan.
     pub value: Bytes,
+    /// The commit timestamp, or zero if the value comes from a lock.
+    pub commit_ts: TimeStamp,
+    /// The deadline, which is above the read timestamp.
+    pub deadline: Option<Deadline>,
 }
 
-/// One result of a batch get: a user key, with either its commit timestamp and value or the error
-/// that blocked the read.
-pub type FoundKey = (Bytes, Result<(TimeStamp, Bytes), KeyError>);
+/// One result of a batch get: a user key, with either its version or the error that blocked the read.
+pub type FoundKey = (Bytes, Result<Version, KeyError>);
+
+impl Version {
+    /// Combines the version with its user key.
+    pub fn into_pair(self, key: Bytes) -> KvPair {
+        KvPair { key, value: self.value, commit_ts: self.commit_ts, deadline: self.deadline }
+    }
+}
 
 impl<'a> Read<'a> {
     /// Creates a snapshot-isolation read at `version`.
@@ -86,6 +108,16 @@ impl<'a> Read<'a> {
             Isolation::Snapshot => Read { isolation: Isolation::ReadCommitted, ..self },
             Isolation::ReadCommitted | Isolation::ReadCommittedCheckTs => self,
         }
+    }
+
+    /// Returns the read that replaces this one after [`Error::NeedsTimestamp`]. `now` must have been
+    /// fetched from the TSO since the request arrived.
+    ///
+    /// A status check at `TimeStamp::MAX` does not push a transaction, so the `resolved` ones can
+    /// still commit below `now`. Such a commit could renew a key that the read has found expired.
+    #[must_use]
+    pub fn repeated_at(self, now: TimeStamp) -> Read<'a> {
+        Read { version: now, resolved: &[], ..self }
     }
 
     /// Decides how this read treats `lock` on `key`. Returns [`KeyError::Locked`] or a write
@@ -130,6 +162,16 @@ impl<'a> Read<'a> {
         write.is_change() && !is_ignored
     }
 
+    /// Returns whether a visible put with this `deadline` exists for the read.
+    #[inline]
+    pub(crate) fn is_live(&self, deadline: Option<Deadline>) -> Result<bool> {
+        match deadline {
+            None => Ok(true),
+            Some(_) if self.version == TimeStamp::MAX => Err(Error::NeedsTimestamp),
+            Some(deadline) => Ok(!deadline.has_passed(self.version)),
+        }
+    }
+
     /// Returns true if a version newer than the read timestamp causes a write conflict.
     pub(crate) fn checks_for_newer(&self) -> bool {
         self.isolation == Isolation::ReadCommittedCheckTs && self.version != TimeStamp::MAX
@@ -154,12 +196,12 @@ impl<'a> Read<'a> {
 
     /// Returns the value of the user key `key`, or `None` if the key does not exist.
     pub fn get(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<Option<Bytes>> {
-        Ok(self.find(snapshot, key)?.map(|(_, value)| value))
+        Ok(self.find(snapshot, key)?.map(|version| version.value))
     }
 
-    /// Like [`get`](Read::get), but also returns the commit timestamp. The timestamp is zero if the
-    /// value comes from the lock of a transaction listed in `committed`.
-    pub fn find(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<Option<(TimeStamp, Bytes)>> {
+    /// Like [`get`](Read::get), but also returns the commit timestamp and the deadline. The
+    /// timestamp is zero if the value comes from the lock of a transaction listed in `committed`.
+    pub fn find(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<Option<Version>> {
         self.find_with(&mut Reader::new(snapshot), &Key::new(key.clone()))
     }
 
@@ -175,8 +217,10 @@ impl<'a> Read<'a> {
         let lock = reader.load_lock(&key)?;
         let is_changing = lock.as_ref().is_some_and(changes_value);
 
-        let value = self.find_under_lock(&mut reader, &key, lock)?.map(|(_, value)| value);
-        Ok((value, is_changing || reader.newest_ts() > self.version))
+        let found = self.find_under_lock(&mut reader, &key, lock)?;
+        let will_expire = found.as_ref().is_some_and(|version| version.deadline.is_some());
+        let has_newer = is_changing || will_expire || reader.newest_ts() > self.version;
+        Ok((found.map(|version| version.value), has_newer))
     }
 
     /// Calls [`find`](Read::find) for each of the user keys `keys`, in order, and omits keys that
@@ -188,8 +232,8 @@ impl<'a> Read<'a> {
         for key in engine::prefetching(keys, |key| self.find(snapshot, key)) {
             let (bytes, result) = match self.find_with(&mut reader, &Key::new(key.clone())) {
                 Ok(None) => continue,
-                Ok(Some(version)) => (version.1.len(), Ok(version)),
-                Err(crate::Error::Key(error)) => (error.size(), Err(error)),
+                Ok(Some(version)) => (version.value.len(), Ok(version)),
+                Err(Error::Key(error)) => (error.size(), Err(error)),
                 Err(error) => return Err(error),
             };
             snapshot.add_response_bytes(key.len() + bytes)?;
@@ -198,7 +242,7 @@ impl<'a> Read<'a> {
         Ok(found)
     }
 
-    fn find_with(&self, reader: &mut Reader<'_>, key: &Key) -> Result<Option<(TimeStamp, Bytes)>> {
+    fn find_with(&self, reader: &mut Reader<'_>, key: &Key) -> Result<Option<Version>> {
         let ignores_locks = self.isolation == Isolation::ReadCommitted;
         let lock = if ignores_locks { None } else { reader.load_lock(key)? };
         self.find_under_lock(reader, key, lock)
@@ -209,12 +253,11 @@ impl<'a> Read<'a> {
         reader: &mut Reader<'_>,
         key: &Key,
         lock: Option<Lock>,
-    ) -> Result<Option<(TimeStamp, Bytes)>> {
+    ) -> Result<Option<Version>> {
         if let Some(lock) = lock
             && matches!(self.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
-            let value = reader.value_of_lock(key, lock)?;
-            return Ok(value.map(|value| (TimeStamp::ZERO, value)));
+            return reader.version_of_lock(key, lock, self);
         }
 
         if self.checks_for_newer()

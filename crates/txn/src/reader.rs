@@ -1,14 +1,14 @@
 //! Point lookups of a key's lock, write records and values.
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, TimeStamp, codec::DecodeError};
+use types::{Bytes, Cf, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
     LastChange,
     error::{Error, Result},
     layout::{self, Key},
     lock::Lock,
-    read::Read,
+    read::{Read, Version},
     write::{Write, WriteKind},
 };
 
@@ -157,12 +157,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the version of `key` that a read at `ts` sees: the newest put or delete that
-    /// committed at or before `ts`.
+    /// committed at or before `ts`. A put may have expired.
     pub fn change_at(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         self.change_for(key, &Read::at(ts))
     }
 
-    /// Returns the put or delete of `key` that `read` sees.
+    /// Returns the put or delete of `key` that `read` sees. A put may have expired.
     pub(crate) fn change_for(
         &mut self,
         key: &Key,
@@ -185,36 +185,37 @@ impl<'a> Reader<'a> {
 
     /// Returns the value of `key` at `ts`. The caller must already have checked the key's lock.
     pub fn get(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<Bytes>> {
-        Ok(self.find(key, ts)?.map(|(_, value)| value))
+        Ok(self.find_for(key, &Read::at(ts))?.map(|version| version.value))
     }
 
-    /// Like [`get`](Reader::get), but also returns the commit timestamp.
-    pub fn find(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Bytes)>> {
-        self.find_for(key, &Read::at(ts))
-    }
-
-    /// Returns the commit timestamp and the value of `key` that `read` sees, without checking locks.
-    pub(crate) fn find_for(
-        &mut self,
-        key: &Key,
-        read: &Read<'_>,
-    ) -> Result<Option<(TimeStamp, Bytes)>> {
-        let put = self.change_for(key, read)?.filter(|(_, write)| write.kind == WriteKind::Put);
-        let Some((commit_ts, write)) = put else { return Ok(None) };
+    /// Returns the version of `key` that `read` sees, without checking locks.
+    pub(crate) fn find_for(&mut self, key: &Key, read: &Read<'_>) -> Result<Option<Version>> {
+        let Some((commit_ts, write)) = self.live_put(key, read)? else { return Ok(None) };
+        let deadline = write.deadline;
         if let Some(value) = write.short_value {
-            return Ok(Some((commit_ts, value)));
+            return Ok(Some(Version { value, commit_ts, deadline }));
         }
 
         let version = layout::version(commit_ts);
         let value_version = layout::version(write.start_ts);
         let value = self.snapshot.value_of(key.encoded(), version, value_version)?;
         let value = value.ok_or_else(|| value_missing(key.user(), write.start_ts))?;
-        Ok(Some((commit_ts, value)))
+        Ok(Some(Version { value, commit_ts, deadline }))
     }
 
-    /// Returns true if `key` exists at `ts`.
-    pub fn exists(&mut self, key: &Key, ts: TimeStamp) -> Result<bool> {
-        Ok(self.change_at(key, ts)?.is_some_and(|(_, write)| write.kind == WriteKind::Put))
+    /// Returns the put of `key` that `read` sees, unless the key is deleted or has expired.
+    pub(crate) fn live_put(
+        &mut self,
+        key: &Key,
+        read: &Read<'_>,
+    ) -> Result<Option<(TimeStamp, Write)>> {
+        let put = self.change_for(key, read)?.filter(|(_, write)| write.kind == WriteKind::Put);
+        let Some((commit_ts, write)) = put else { return Ok(None) };
+
+        // The row cache holds records rather than results, so an expiry need not invalidate it.
+        let is_live = read.is_live(write.deadline)?
+            || (mutant!("txn_cache_outlives_deadline") && commit_ts == self.newest_ts());
+        Ok(is_live.then_some((commit_ts, write)))
     }
 
     /// Returns the latest put or delete of `key` as a [`LastChange`], for storing in a newer
@@ -251,17 +252,19 @@ impl<'a> Reader<'a> {
         Ok(TxnRecord::None { overlapped: None })
     }
 
-    /// Returns the value that `lock` will write when it commits, or `None` if `lock` will delete
-    /// the key.
-    ///
-    /// The lock must be a put or a delete.
-    pub fn value_of_lock(&self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
-        match lock.write_kind() {
-            Some(WriteKind::Put) => {
-                load_value(self.snapshot, key, lock.short_value, lock.start_ts).map(Some)
-            }
-            _ => Ok(None),
+    /// Returns the version that `read` sees if it treats `lock` as committed. The lock must be a put
+    /// or a delete.
+    pub(crate) fn version_of_lock(
+        &self,
+        key: &Key,
+        lock: Lock,
+        read: &Read<'_>,
+    ) -> Result<Option<Version>> {
+        if lock.write_kind() != Some(WriteKind::Put) || !read.is_live(lock.deadline)? {
+            return Ok(None);
         }
+        let value = load_value(self.snapshot, key, lock.short_value, lock.start_ts)?;
+        Ok(Some(Version { value, commit_ts: TimeStamp::ZERO, deadline: lock.deadline }))
     }
 
     /// Returns the commit timestamp of the newest write record of the most recently read key, or

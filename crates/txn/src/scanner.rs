@@ -1,8 +1,8 @@
 //! Range scans that collect their results into a list. Locks and conflicts appear in the list as
-//! per-key errors.
+//! per-key errors. A count is a scan that keeps only those errors.
 
 use engine::{ColumnFamily, Snapshot};
-use types::{Bytes, Cf, KeyRange, key::successor};
+use types::{Bytes, Cf, Deadline, KeyRange, key::successor};
 
 use crate::{
     cursor::{Cursor, CursorOptions, open_iter},
@@ -25,7 +25,7 @@ pub struct ScanOptions {
     pub sample_step: usize,
 }
 
-/// The result of [`Read::scan_page`].
+/// The result of [`Read::scan_page`] or [`Read::count`].
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ScanPage {
@@ -33,6 +33,10 @@ pub struct ScanPage {
     pub found: Vec<Result<KvPair, KeyError>>,
     /// The first unread key in scan order, if the scan has ended early.
     pub resume_key: Option<Bytes>,
+    /// The number of keys that a count has found.
+    pub count: u64,
+    /// The earliest deadline of the counted keys.
+    pub count_deadline: Option<Deadline>,
 }
 
 impl ScanOptions {
@@ -55,7 +59,8 @@ impl Read<'_> {
         self.scan_page(snapshot, range, options, None).map(|page| page.found)
     }
 
-    /// Like [`Read::scan`], but may end early. See [`Cursor::paged`].
+    /// Like [`Read::scan`], but may end early if `is_page_due` is set: inside a run of missing keys
+    /// ([`Cursor::paged`]), or once the results have 4 MiB.
     pub fn scan_page(
         &self,
         snapshot: &dyn Snapshot,
@@ -67,8 +72,15 @@ impl Read<'_> {
             return Ok(ScanPage::default());
         }
 
-        let mut items =
-            ScanResults { snapshot, options, found: Vec::new(), pairs: 0, discarded_bytes: 0 };
+        let mut items = ScanResults {
+            snapshot,
+            options,
+            found: Vec::new(),
+            pairs: 0,
+            bytes: 0,
+            bytes_max: if is_page_due.is_some() { PAGE_BYTES_MAX } else { usize::MAX },
+            discarded_bytes: 0,
+        };
         let cursor_options = CursorOptions { reverse: options.reverse, key_only: options.key_only };
         let mut remaining = range.clone();
 
@@ -78,7 +90,7 @@ impl Read<'_> {
             let cursor = self.cursor_ignoring_locks(snapshot, range, cursor_options)?;
             let resume_key = items.fill(cursor.paged(is_page_due))?;
             let Some(lock) = items.first_lock(range, resume_key.as_ref())? else {
-                return Ok(ScanPage { found: items.found, resume_key });
+                return Ok(ScanPage { found: items.found, resume_key, ..ScanPage::default() });
             };
             items.discard_from(&lock);
             if options.reverse {
@@ -90,14 +102,99 @@ impl Read<'_> {
 
         let cursor = self.cursor(snapshot, &remaining, cursor_options)?;
         let resume_key = items.fill(cursor.paged(is_page_due))?;
-        Ok(ScanPage { found: items.found, resume_key })
+        Ok(ScanPage { found: items.found, resume_key, ..ScanPage::default() })
+    }
+
+    /// Counts the keys that a scan would return, without building their pairs. Only the `limit` and
+    /// the direction of `options` apply.
+    ///
+    /// The count ends at the limit, when the page is due, or before the first blocked key. The page
+    /// then has the key at which to resume, and the errors of the nearest blocked keys.
+    pub fn count(
+        &self,
+        snapshot: &dyn Snapshot,
+        range: &KeyRange,
+        options: &ScanOptions,
+        is_page_due: Option<&dyn Fn() -> bool>,
+    ) -> Result<ScanPage> {
+        if options.limit == 0 || range.is_empty() {
+            return Ok(ScanPage::default());
+        }
+
+        let cursor_options = CursorOptions { reverse: options.reverse, key_only: true };
+        let mut cursor = self.cursor(snapshot, range, cursor_options)?.paged(is_page_due);
+        let mut count = 0;
+        let mut stop_at = options.limit.min(COUNT_CHECK_KEYS);
+        let mut blocked = None;
+        let resume_key = loop {
+            cursor.visit(false, |_, _| {
+                let is_wanted = count < stop_at;
+                count += usize::from(is_wanted);
+                is_wanted
+            })?;
+            if count == stop_at {
+                if count == options.limit || is_page_due.is_some_and(|is_due| is_due()) {
+                    break cursor.first_unread_key()?;
+                }
+                stop_at = options.limit.min(count + COUNT_CHECK_KEYS);
+            }
+
+            match cursor.advance() {
+                Ok(true) => count += 1,
+                Ok(false) => break cursor.resume_key().cloned(),
+                Err(Error::Key(error)) => {
+                    blocked = Some(error);
+                    break Some(cursor.visited_key()?);
+                }
+                Err(error) => return Err(error),
+            }
+        };
+
+        let count_deadline = cursor.earliest_deadline();
+        let found = match blocked {
+            Some(first) => nearby_errors(snapshot, cursor, first)?,
+            None => Vec::new(),
+        };
+        Ok(ScanPage { found, resume_key, count: count as u64, count_deadline })
     }
 }
+
+/// Returns the `first` error of a count, and the errors among the next keys. The client can then
+/// resolve the locks of a transaction together.
+fn nearby_errors(
+    snapshot: &dyn Snapshot,
+    mut cursor: Cursor<'_>,
+    first: KeyError,
+) -> Result<Vec<Result<KvPair, KeyError>>> {
+    snapshot.add_response_bytes(first.size())?;
+    let mut errors = vec![Err(first)];
+    for _ in 1..COUNT_ERRORS_MAX {
+        match cursor.advance() {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(Error::Key(error)) => {
+                snapshot.add_response_bytes(error.size())?;
+                errors.push(Err(error));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(errors)
+}
+
+/// The number of counted keys between two checks for the end of a page. They take about 100 µs.
+const COUNT_CHECK_KEYS: usize = 4096;
+
+/// The number of keys, from the first blocked one, whose errors a count reports.
+const COUNT_ERRORS_MAX: usize = 256;
 
 /// A scan whose limit is at most this value reads the pairs first, and then checks for locks only
 /// in the range that the pairs span. Checking locks first can be much slower, because the lock
 /// iterator may skip tombstones up to the end of the region while it searches for a live lock.
 const SMALL_SCAN_LIMIT: usize = 256;
+
+/// A scan that may end early does so once its results have this many bytes.
+const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Accumulates the results of a scan.
 struct ScanResults<'a> {
@@ -105,18 +202,24 @@ struct ScanResults<'a> {
     options: &'a ScanOptions,
     found: Vec<Result<KvPair, KeyError>>,
     pairs: usize,
+    /// The size of `found`, and the size at which the page ends.
+    bytes: usize,
+    bytes_max: usize,
     /// The total size of the discarded results. These bytes were already reported to the snapshot,
     /// so they are credited against later results.
     discarded_bytes: usize,
 }
 
 impl ScanResults<'_> {
-    /// Collects results from `cursor` until it is exhausted or the limit is reached. Returns the
-    /// cursor's resume key.
+    /// Collects results from `cursor` until it is exhausted or a limit is reached. Returns the key
+    /// at which to resume, if the page has ended early.
     fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<Option<Bytes>> {
         while self.found.len() < self.options.limit {
             if self.options.sample_step <= 1 {
                 self.fill_from_blocks(&mut cursor)?;
+            }
+            if self.bytes >= self.bytes_max {
+                return cursor.first_unread_key();
             }
             match cursor.advance() {
                 Ok(false) => break,
@@ -142,15 +245,13 @@ impl ScanResults<'_> {
     /// pair ahead.
     fn fill_from_blocks(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
         let mut accounted = Ok(());
-        cursor.visit(true, |key, value| {
+        cursor.visit_with_lifetimes(true, |key, value, lifetime| {
             let is_wanted = self.found.len() + 1 < self.options.limit
                 && value.len() <= engine::VISIT_COPY_BYTES_MAX
+                && self.bytes < self.bytes_max
                 && accounted.is_ok();
             if is_wanted {
-                let pair = KvPair {
-                    key: Bytes::copy_from_slice(key),
-                    value: Bytes::copy_from_slice(value),
-                };
+                let pair = lifetime.pair(key, Bytes::copy_from_slice(value));
                 accounted = self.account_bytes(size(&pair));
                 self.found.push(Ok(pair));
             }
@@ -160,6 +261,7 @@ impl ScanResults<'_> {
     }
 
     fn account_bytes(&mut self, bytes: usize) -> Result<()> {
+        self.bytes += bytes;
         let credited = bytes.min(self.discarded_bytes);
         self.discarded_bytes -= credited;
         Ok(self.snapshot.add_response_bytes(bytes - credited)?)
@@ -196,6 +298,7 @@ impl ScanResults<'_> {
         };
         let discarded = self.found.split_off(self.found.partition_point(is_before));
         self.discarded_bytes = discarded.iter().flatten().map(size).sum();
+        self.bytes -= self.discarded_bytes;
     }
 }
 

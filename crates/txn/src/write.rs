@@ -2,7 +2,7 @@
 //! visible to reads at or above the record's commit timestamp.
 
 use types::{
-    Bytes, TimeStamp,
+    Bytes, Deadline, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     timestamp::LOGICAL_BITS,
 };
@@ -24,7 +24,9 @@ const HAS_SHORT_VALUE: u8 = 1;
 const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
 const IS_PROTECTED: u8 = 4;
 const IS_INGESTED: u8 = 8;
-const FLAGS: u8 = HAS_SHORT_VALUE | HAS_OVERLAPPED_ROLLBACK | IS_PROTECTED | IS_INGESTED;
+const HAS_DEADLINE: u8 = 16;
+const FLAGS: u8 =
+    HAS_SHORT_VALUE | HAS_OVERLAPPED_ROLLBACK | IS_PROTECTED | IS_INGESTED | HAS_DEADLINE;
 
 /// The operation that a write record represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub struct Write<V = Bytes> {
     /// Release 0.1.0 could apply a version that much later than its ingest timestamp, so an
     /// incremental backup reads the key again if its base is not newer than this value.
     pub ingested_by: Option<TimeStamp>,
+    /// The timestamp from which a put reads like a delete. It may precede the commit timestamp.
+    pub deadline: Option<Deadline>,
 }
 
 impl Write {
@@ -79,6 +83,7 @@ impl Write {
             is_protected: false,
             last_change: LastChange::Unknown,
             ingested_by: None,
+            deadline: None,
         }
     }
 
@@ -102,6 +107,9 @@ impl Write {
         if self.ingested_by.is_some() {
             flags |= IS_INGESTED;
         }
+        if self.deadline.is_some() {
+            flags |= HAS_DEADLINE;
+        }
 
         let kind = match self.kind {
             WriteKind::Put => 1,
@@ -112,13 +120,16 @@ impl Write {
 
         // Compute the exact size, to allocate only once.
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
-        let ingested = self.ingested_by.map_or(0, |_| 8);
-        let mut out = Writer::with_capacity(11 + self.last_change.encoded_len() + ingested + short);
+        let times = self.ingested_by.map_or(0, |_| 8) + self.deadline.map_or(0, |_| 8);
+        let mut out = Writer::with_capacity(11 + self.last_change.encoded_len() + times + short);
 
         out.u8(VERSION).u8(kind).u8(flags).u64(self.start_ts.0);
         self.last_change.write(&mut out);
         if let Some(ts) = self.ingested_by {
             out.u64(ts.0);
+        }
+        if let Some(deadline) = self.deadline {
+            out.u64(deadline.ts().0);
         }
         let mut out = out.finish();
         if let Some(value) = &self.short_value {
@@ -138,6 +149,7 @@ impl Write {
             is_protected: view.is_protected,
             last_change: view.last_change,
             ingested_by: view.ingested_by,
+            deadline: view.deadline,
         })
     }
 }
@@ -146,6 +158,11 @@ impl<V> Write<V> {
     /// Returns true if the record is a put or a delete.
     pub fn is_change(&self) -> bool {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
+    }
+
+    /// Returns true if the record is a put that has not expired at `ts`.
+    pub fn is_live_at(&self, ts: TimeStamp) -> bool {
+        self.kind == WriteKind::Put && !self.deadline.is_some_and(|it| it.has_passed(ts))
     }
 
     /// Returns the timestamp at which an ingested version appeared. It is later than the version's
@@ -183,6 +200,8 @@ impl<'a> Write<&'a [u8]> {
         let last_change = LastChange::read(&mut from)?;
         let ingested_by =
             if flags & IS_INGESTED == 0 { None } else { Some(TimeStamp(from.u64()?)) };
+        let deadline =
+            if flags & HAS_DEADLINE == 0 { None } else { Some(read_deadline(&mut from)?) };
         let short_value =
             if flags & HAS_SHORT_VALUE == 0 { None } else { Some(read_short(&mut from)?) };
         from.finish()?;
@@ -195,6 +214,7 @@ impl<'a> Write<&'a [u8]> {
             is_protected: flags & IS_PROTECTED != 0,
             last_change,
             ingested_by,
+            deadline,
         })
     }
 }
@@ -210,6 +230,14 @@ pub(crate) fn put_short(out: &mut Vec<u8>, value: &[u8]) {
 pub(crate) fn read_short<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let len = from.u8()?;
     from.take(usize::from(len))
+}
+
+/// Reads a deadline, which is stored as its timestamp.
+#[inline]
+pub(crate) fn read_deadline(from: &mut Reader<'_>) -> Result<Deadline, DecodeError> {
+    let ts = from.u64()?;
+    let deadline = Deadline::from_wire(ts).filter(|deadline| deadline.ts().0 == ts);
+    deadline.ok_or(DecodeError::Invalid("deadline"))
 }
 
 /// Reads a record's format version. Rejects zero and versions newer than `known`.
@@ -252,6 +280,11 @@ mod tests {
                 ingested_by: Some(TimeStamp(9)),
                 ..Write::new(WriteKind::Put, TimeStamp(3))
             },
+            Write {
+                short_value: Some("v".into()),
+                deadline: Deadline::at_unix_ms(9).ok().map(Deadline::suspend),
+                ..Write::new(WriteKind::Put, TimeStamp(3))
+            },
             Write::rollback(TimeStamp(6), false),
             Write::rollback(TimeStamp(6), true),
         ]
@@ -287,6 +320,12 @@ mod tests {
         };
         assert_eq!(&write.encode()[..], [1, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, b'v']);
 
+        let expiring = Write { deadline: Deadline::at_unix_ms(1).ok(), ..write };
+        assert_eq!(
+            &expiring.encode()[..],
+            [1, 1, 19, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 4, 0, 0, 1, b'v']
+        );
+
         let rollback = Write::rollback(TimeStamp(9), true);
         assert_eq!(&rollback.encode()[..], [1, 4, 4, 0, 0, 0, 0, 0, 0, 0, 9, 0]);
 
@@ -315,7 +354,7 @@ mod tests {
         bytes[0] = 2;
         assert_eq!(Write::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));
         bytes[0] = 1;
-        bytes[2] = 16;
+        bytes[2] = 32;
         assert!(Write::decode(&bytes).is_err());
     }
 }

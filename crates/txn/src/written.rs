@@ -1,10 +1,10 @@
 //! Lists the keys that were written between two timestamps, for incremental backups.
 //!
 //! Only keys are listed. The caller fetches their values with a read at the later timestamp, which
-//! checks locks.
+//! checks locks. An expiry counts as a deletion at the deadline.
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, KeyRange, TimeStamp, key::successor};
+use types::{Bytes, Cf, Deadline, KeyRange, TimeStamp, key::successor};
 
 use crate::{
     cursor::{is_at, replace, skip_versions, split_write_key, view},
@@ -12,7 +12,6 @@ use crate::{
     layout,
     lock::LockKind,
     reader::{decode_key, decode_lock},
-    write::WriteKind,
 };
 
 /// A page ends after this many keys, even if none of them has changed.
@@ -21,8 +20,8 @@ const PAGE_KEYS_MAX: usize = 16_384;
 /// One page of the keys that changed between two timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// The user keys that were put, deleted or ingested in the interval, or whose lock may still
-    /// commit in the interval. Sorted in ascending order.
+    /// The user keys that were put, deleted, ingested or expired in the interval, or whose lock may
+    /// still commit in the interval. Sorted in ascending order.
     pub keys: Vec<Bytes>,
     /// The number of scanned keys that exist and did not change.
     pub others: u64,
@@ -81,9 +80,9 @@ pub fn written(
             locks.next()?;
         }
         let mut exists = false;
-        if let Some((visible_at, kind)) = latest_change(&mut *records, &key, until)? {
+        if let Some((visible_at, is_live)) = latest_change(&mut *records, &key, until)? {
             is_written |= visible_at > since;
-            exists = kind == WriteKind::Put;
+            exists = is_live;
         }
         skip_versions(&mut *records, &key)?;
         if !is_written {
@@ -103,20 +102,22 @@ pub fn written(
     Ok(found)
 }
 
-/// Finds the newest put or delete of `key` at or below `until`. Returns its kind, and the lowest
-/// timestamp at which every read has seen it. If the key has write records, the iterator must be on
-/// the newest of them.
+/// Finds the newest put or delete of `key` at or below `until`. Returns the lowest timestamp from
+/// which every read has had the same result, and whether the key exists. If the key has write
+/// records, the iterator must be on the newest of them.
 fn latest_change(
     records: &mut dyn Iter,
     key: &[u8],
     until: TimeStamp,
-) -> Result<Option<(TimeStamp, WriteKind)>> {
+) -> Result<Option<(TimeStamp, bool)>> {
     while is_at(records, key) {
         let (_, commit_ts) = split_write_key(records.key())?;
         let write = view(records)?;
         if commit_ts <= until && write.is_change() {
             let ingested = write.ingested_by.map(|ts| TimeStamp(ts.0.saturating_add(1)));
-            return Ok(Some((commit_ts.max(ingested.unwrap_or_default()), write.kind)));
+            let expired = write.deadline.map(Deadline::ts).filter(|ts| *ts <= until);
+            let visible_at = commit_ts.max(ingested.max(expired).unwrap_or_default());
+            return Ok(Some((visible_at, write.is_live_at(until))));
         }
         records.next()?;
     }

@@ -61,6 +61,7 @@ pub(super) fn record_commit(
     {
         let write = Write {
             short_value: lock.short_value,
+            deadline: lock.deadline,
             // This record overwrites the rollback record of any transaction that started at
             // `commit_ts`, so preserve that rollback as a flag.
             has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts),

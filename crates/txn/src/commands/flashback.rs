@@ -104,7 +104,10 @@ impl Command for RevertKeys {
                 continue;
             };
 
-            let value = reader.find_for(&key, &self.flashback.read())?.map(|(_, value)| value);
+            // A restored value keeps its deadline, so that a flashback never revives a lease.
+            let old = reader.find_for(&key, &self.flashback.read())?;
+            write.deadline = old.as_ref().and_then(|old| old.deadline);
+            let value = old.map(|old| old.value);
             bytes += Ingest::pair_bytes(key.user().len(), value.as_ref().map_or(0, Bytes::len));
             if bytes > self.bytes_max && !changes.is_empty() {
                 return Ok(Outcome::new(changes, self.keys[index..].to_vec()));

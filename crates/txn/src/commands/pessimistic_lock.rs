@@ -6,11 +6,11 @@
 //! command again.
 
 use engine::Snapshot;
-use types::{Bytes, TimeStamp, key, limits, marks::mutant};
+use types::{Bytes, Deadline, TimeStamp, key, limits, marks::mutant};
 
 use super::{Command, Outcome};
 use crate::{
-    Concurrency, LastChange,
+    Concurrency, LastChange, Read,
     changes::Changes,
     error::{ConflictReason, KeyError, Result},
     layout::Key,
@@ -112,6 +112,10 @@ pub struct LockedKey {
     /// Whether the key exists. Set only if the request asked for values or an existence check, or
     /// if the key was locked with a conflict.
     pub exists: bool,
+    /// The commit timestamp of the key's version if `exists` is set, and zero otherwise.
+    pub commit_ts: TimeStamp,
+    /// The deadline of that version.
+    pub deadline: Option<Deadline>,
     /// The timestamp at which the key was actually locked, if it is above the requested
     /// `for_update_ts`. Zero otherwise.
     pub locked_with_conflict_ts: TimeStamp,
@@ -175,8 +179,8 @@ impl Command for PessimisticLock {
         let key = Key::new(key.clone());
         let mut reader = Reader::new(snapshot);
         reader.load_lock(&key)?;
-        if reader.exists(&key, TimeStamp::MAX)? && self.return_values {
-            reader.get(&key, TimeStamp::MAX)?;
+        if reader.change_at(&key, TimeStamp::MAX)?.is_some() && self.return_values {
+            reader.get(&key, self.for_update_ts)?;
         }
         Ok(())
     }
@@ -386,12 +390,16 @@ impl PessimisticLock {
             result.locked_with_conflict_ts = newer.commit_ts;
         }
 
-        let as_of = newer.map_or(self.for_update_ts, |newer| newer.commit_ts);
-        if self.return_values || newer.is_some() {
-            result.value = reader.get(key, as_of)?;
-            result.exists = result.value.is_some();
+        let read = Read::at(newer.map_or(self.for_update_ts, |newer| newer.commit_ts));
+        let found = if self.return_values || newer.is_some() {
+            reader.find_for(key, &read)?.map(|it| (Some(it.value), it.commit_ts, it.deadline))
         } else if self.check_existence || requested.should_not_exist {
-            result.exists = reader.exists(key, as_of)?;
+            reader.live_put(key, &read)?.map(|(commit_ts, write)| (None, commit_ts, write.deadline))
+        } else {
+            None
+        };
+        if let Some((value, commit_ts, deadline)) = found {
+            result = LockedKey { value, exists: true, commit_ts, deadline, ..result };
         }
 
         if requested.should_not_exist && result.exists {

@@ -20,7 +20,7 @@ mod repeat;
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 use engine::Snapshot;
-use types::{Bytes, TimeStamp, key, marks::mutant};
+use types::{Bytes, Deadline, TimeStamp, key, marks::mutant};
 
 use super::{Command, Outcome};
 use crate::{
@@ -98,6 +98,9 @@ pub struct Mutation {
     pub key: Bytes,
     /// The value, for [`MutationOp::Put`] and [`MutationOp::Insert`].
     pub value: Bytes,
+    /// The value's deadline. The commit does not depend on it: a client that wants to commit below
+    /// a deadline sets [`Prewrite::max_commit_ts`], and checks its own commit timestamp.
+    pub deadline: Option<Deadline>,
     /// The client's assertion about whether the key exists.
     pub assertion: Assertion,
     /// The check to perform if the transaction is pessimistic.
@@ -173,6 +176,11 @@ impl Prewrite {
         self.for_update_ts != TimeStamp::ZERO
     }
 
+    /// Returns the timestamp at which inserts and assertions check deadlines.
+    fn read_ts(&self) -> TimeStamp {
+        self.start_ts.max(self.for_update_ts)
+    }
+
     /// Builds a write conflict error. `winner` holds the start and commit timestamps of the
     /// conflicting transaction.
     fn conflict(
@@ -223,9 +231,11 @@ impl Command for Prewrite {
         let lock = Lock { generation: self.generation, ..lock }.holder_len();
         let locks =
             self.mutations.iter().filter(|mutation| mutation.op != MutationOp::CheckNotExists);
-        locks
-            .map(|mutation| key::encoded_len(mutation.key.len()) + lock + mutation.value.len())
-            .sum()
+        let size = |mutation: &Mutation| {
+            let deadline = mutation.deadline.map_or(0, |_| size_of::<u64>());
+            key::encoded_len(mutation.key.len()) + lock + deadline + mutation.value.len()
+        };
+        locks.map(size).sum()
     }
 
     /// A prewrite that only deletes or locks keys does not count as adding data. It adds locks, but

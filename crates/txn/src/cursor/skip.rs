@@ -1,4 +1,5 @@
 //! Moves a cursor past a run of deleted keys, with the help of [`EmptyRanges`](crate::EmptyRanges).
+//! An expired key counts as deleted.
 
 use types::{
     Bytes, KeyRange, TimeStamp,
@@ -6,7 +7,11 @@ use types::{
 };
 
 use super::{Cursor, STEPS_BEFORE_SEEK, is_at, replace, skip_versions, split_write_key, view};
-use crate::{Hints, error::Result, write::WriteKind};
+use crate::{
+    Hints,
+    error::{Error, Result},
+    write::WriteKind,
+};
 
 /// This many deleted keys in a row are worth a lookup, and as many more are worth a report. Tests and
 /// the simulator have few keys.
@@ -25,6 +30,8 @@ struct Run {
     last: Vec<u8>,
     /// No record of those keys is above this timestamp.
     newest_ts: TimeStamp,
+    /// Whether the cursor has stepped over an expired put.
+    has_expired: bool,
 }
 
 impl Cursor<'_> {
@@ -46,6 +53,9 @@ impl Cursor<'_> {
                 TimeStamp::MAX => run.newest_ts.max(hints.newest_ts()),
                 ts => ts,
             };
+            if run.has_expired {
+                hints.note_expired();
+            }
             hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts);
         }
         passed
@@ -61,6 +71,9 @@ impl Cursor<'_> {
             let is_reached =
                 |it: &mut KeyRange| if reverse { key < it.end } else { key >= it.start };
             if let Some(range) = known.take_if(is_reached) {
+                if ts == TimeStamp::MAX && range.contains(&key) && hints.may_hide_expired() {
+                    return Err(Error::NeedsTimestamp);
+                }
                 if range.contains(&key) && !self.seek_past(&range)? {
                     break;
                 }
@@ -135,10 +148,18 @@ impl Cursor<'_> {
         Ok(!may_exist)
     }
 
-    /// Returns the kind of the current record, or `None` if it is above the read timestamp.
+    /// Returns the kind of the current record, or `None` if it is above the read timestamp. An expired
+    /// put counts as a delete, except for a read at `TimeStamp::MAX`, which cannot tell.
     fn visible_kind(&self, run: &mut Run) -> Result<Option<WriteKind>> {
         let (_, commit_ts) = split_write_key(self.records.key())?;
         run.newest_ts = run.newest_ts.max(commit_ts);
-        Ok((commit_ts <= self.read.version).then_some(view(&*self.records)?.kind))
+        if commit_ts > self.read.version {
+            return Ok(None);
+        }
+
+        let write = view(&*self.records)?;
+        let has_expired = matches!(self.read.is_live(write.deadline), Ok(false));
+        run.has_expired |= has_expired;
+        Ok(Some(if has_expired { WriteKind::Delete } else { write.kind }))
     }
 }

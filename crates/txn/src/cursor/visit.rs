@@ -2,7 +2,7 @@
 
 use types::key;
 
-use super::{Cursor, STEPS_BEFORE_SEEK, replace, skip::RUN_KEYS_MIN, step_or_seek};
+use super::{Cursor, Lifetime, STEPS_BEFORE_SEEK, replace, skip::RUN_KEYS_MIN, step_or_seek};
 use crate::{
     error::Result,
     layout,
@@ -22,6 +22,15 @@ impl Cursor<'_> {
         &mut self,
         needs_keys: bool,
         mut visitor: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(usize, usize)> {
+        self.visit_with_lifetimes(needs_keys, |key, value, _| visitor(key, value))
+    }
+
+    /// Like [`visit`](Cursor::visit), but the visitor also receives the lifetime of each pair.
+    pub(crate) fn visit_with_lifetimes(
+        &mut self,
+        needs_keys: bool,
+        mut visitor: impl FnMut(&[u8], &[u8], Lifetime) -> bool,
     ) -> Result<(usize, usize)> {
         if self.options.reverse || self.encoded.is_empty() {
             return Ok((0, 0));
@@ -47,7 +56,8 @@ impl Cursor<'_> {
                 return false;
             }
 
-            if write.kind == WriteKind::Put {
+            let Ok(is_live) = self.read.is_live(write.deadline) else { return false };
+            if write.kind == WriteKind::Put && is_live {
                 let value = match (write.short_value, &mut self.values) {
                     _ if self.options.key_only => &[],
                     (Some(value), _) => value,
@@ -66,9 +76,11 @@ impl Cursor<'_> {
 
                 let has_key =
                     !needs_keys || key::decode_into(encoded, &mut self.key) == Some(encoded.len());
-                if !has_key || !visitor(&self.key, value) {
+                let lifetime = Lifetime { commit_ts, deadline: write.deadline };
+                if !has_key || !visitor(&self.key, value, lifetime) {
                     return false;
                 }
+                lifetime.bound(&mut self.earliest_deadline);
                 pairs += 1;
                 bytes += key::decoded_len(encoded) + value.len();
                 deleted_keys = 0;

@@ -1,11 +1,11 @@
-//! Tests scans that skip runs of deleted keys.
+//! Tests scans that skip runs of deleted or expired keys.
 
 use std::sync::Arc;
 
 use engine::{ColumnFamily, Engine, MemoryEngine, Meter, Snapshot, WriteBatch};
 use runtime::Rng;
-use txn::{EmptyRanges, Key, Read, ScanOptions, Write, WriteKind};
-use types::{Bytes, KeyRange, TimeStamp};
+use txn::{EmptyRanges, Error, Key, Read, ScanOptions, Write, WriteKind};
+use types::{Bytes, Deadline, KeyRange, TimeStamp};
 
 #[derive(Default)]
 struct Store {
@@ -16,8 +16,15 @@ struct Store {
 
 impl Store {
     fn add(&mut self, number: u64, kind: WriteKind, ms: u64) {
+        self.add_until(number, kind, ms, None);
+    }
+
+    fn add_until(&mut self, number: u64, kind: WriteKind, ms: u64, deadline_ms: Option<u64>) {
         let mut write = Write::new(kind, at(ms));
-        write.short_value = (kind == WriteKind::Put).then(|| ms.to_string().into());
+        if kind == WriteKind::Put {
+            write.short_value = Some(ms.to_string().into());
+            write.deadline = deadline_ms.map(|ms| Deadline::at_unix_ms(ms).unwrap());
+        }
         let key = Key::new(name(number)).at(at(ms));
         self.ranges.before_put(&key);
         self.batch.put(ColumnFamily::Write, key, write.encode());
@@ -66,17 +73,21 @@ fn taking_a_job_does_not_step_over_finished_jobs() {
 }
 
 /// Records arrive at any timestamp, as from late commits and ingests, and also during scans.
+/// In every second run, half of the deletes are puts that expire.
 #[test]
 fn hints_never_change_a_result() {
     use WriteKind::*;
 
-    for seed in 0..100 {
+    for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let mut store = Store::default();
         let mut view = store.view();
         for now in (1..400).map(|step| 5000 + 100 * step) {
             let kind = [Put, Delete, Delete, Delete, Lock, Rollback][rng.range(0..6) as usize];
-            store.add(rng.range(0..16), kind, now - rng.range(0..3000));
+            let expires = seed % 2 == 1 && kind == Delete && rng.chance(0.5);
+            let deadline_ms = expires.then(|| now - 3000 + rng.range(0..4000));
+            let kind = if expires { Put } else { kind };
+            store.add_until(rng.range(0..16), kind, now - rng.range(0..3000), deadline_ms);
             if rng.chance(0.5) {
                 store.write();
             }
@@ -91,9 +102,32 @@ fn hints_never_change_a_result() {
             let ts = if rng.chance(0.3) { TimeStamp::MAX } else { at(now - rng.range(0..3000)) };
             let plain = Read::at(ts);
             let hinted = Read { hints: Some(store.ranges.hints(view.0)), ..plain };
-            let scan = |read: Read<'_>| read.scan(&*view.1, &range, &options).unwrap();
-            assert_eq!(scan(hinted), scan(plain), "seed {seed} at {now}");
+            let scan = |read: Read<'_>| read.scan(&*view.1, &range, &options);
+            match scan(hinted) {
+                Err(Error::NeedsTimestamp) => assert!(seed % 2 == 1 && ts == TimeStamp::MAX),
+                found => assert_eq!(found.unwrap(), scan(plain).unwrap(), "seed {seed} at {now}"),
+            }
         }
+    }
+}
+
+#[test]
+fn scans_skip_known_runs_of_expired_keys() {
+    for reverse in [false, true] {
+        let mut store = Store::default();
+        for nth in 0..3000 {
+            store.add_until(nth, WriteKind::Put, 1, (nth != 1500).then_some(5));
+        }
+        store.write();
+
+        let (batches, snapshot) = store.view();
+        let scan = |ms, steps| {
+            let read = Read { hints: Some(store.ranges.hints(batches)), ..Read::at(at(ms)) };
+            let snapshot = Meter::bounded(steps, |_| true).wrap(snapshot.clone());
+            let options = ScanOptions { reverse, ..ScanOptions::limit(5000) };
+            read.scan(&*snapshot, &KeyRange::all(), &options).unwrap().len()
+        };
+        assert_eq!([scan(5, 100_000), scan(6, 200), scan(4, 100_000)], [1, 1, 3000]);
     }
 }
 

@@ -15,6 +15,7 @@
 //! | `scan VERSION from=a to=b limit=9 reverse keys sample=2` | range read, with the same options |
 //! | `prewrite START a=1 insert/b=2 delete/c lock/d check-not-exists/e` | Prewrite, with options `primary=` (default: the first key), `ttl=`, `min-commit=`, `async`, `one-phase`, `max-commit=`, `retry`, `skip-check`, `exists=KEY`, `absent=KEY`, `assertions=fast` |
 //! | `prewrite … for-update=TS` | pessimistic Prewrite, which expects locks on all keys except `unlocked=KEY` and `unique=KEY`; `expect=KEY@TS` requires a specific `for_update_ts` |
+//! | `given … deadline=TS`, `prewrite … deadline=TS` | gives all values a deadline |
 //! | `prewrite … generation=N` | Flush of a pipelined transaction |
 //! | `read-flushed START KEY…` | BufferBatchGet |
 //! | `commit START COMMIT KEY…` | Commit; `missing-is-success` selects the TinyKV course behaviour |
@@ -386,22 +387,29 @@ impl Script {
 
         let snapshot = self.store.snapshot();
         if name == "scan" {
-            return Ok(format::pairs(&read.scan(&*snapshot, &range, &options)?, key_only));
+            return match read.scan(&*snapshot, &range, &options) {
+                Err(Error::NeedsTimestamp) => Ok("needs a timestamp".into()),
+                found => Ok(format::pairs(&found?, key_only)),
+            };
         }
         if name == "batch-get" {
             let found = read.batch_get(&*snapshot, &keys)?.into_iter();
-            let pairs: Vec<_> = found
-                .map(|(key, found)| found.map(|(_, value)| txn::KvPair { key, value }))
-                .collect();
+            let pairs: Vec<_> =
+                found.map(|(key, found)| found.map(|version| version.into_pair(key))).collect();
             return Ok(format::pairs(&pairs, false));
         }
 
         let [key] = &keys[..] else { return Err("`get` requires exactly one key".into()) };
         match read.find(&*snapshot, key) {
-            Ok(Some((at, value))) if with_commit_ts => {
-                Ok(format!("{}, commit-ts {}", format::value(Some(&value)), format::ts(at)))
+            Ok(Some(found)) => {
+                let mut output = format::text(&found.value) + &format::until(found.deadline);
+                if with_commit_ts {
+                    output += &format!(", commit-ts {}", format::ts(found.commit_ts));
+                }
+                Ok(output)
             }
-            Ok(found) => Ok(format::value(found.map(|(_, value)| value).as_ref())),
+            Ok(None) => Ok(format::value(None)),
+            Err(Error::NeedsTimestamp) => Ok("needs a timestamp".into()),
             Err(Error::Key(error)) => Ok(format::error(&error)),
             Err(error) => Err(error.into()),
         }

@@ -2,7 +2,7 @@
 //! versions.
 //!
 //! Transactions run sequentially. Each transaction commits, rolls back or leaves its locks behind.
-//! The tests then run random reads and compare the results with the model. Keys are short strings
+//! Some puts have deadlines. The tests then run random reads and compare the results with the model. Keys are short strings
 //! over a three-byte alphabet, so that many keys are prefixes of each other and some end on a
 //! memcomparable group boundary.
 
@@ -10,14 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 use txn::{
-    KeyError, KvPair, LockKind, Read, SHORT_VALUE_MAX, ScanOptions, WriteKind,
-    commands::{BatchRollback, Commit, DeleteKeys, Gc, MutationOp},
+    Error, KeyError, KvPair, LockKind, Read, SHORT_VALUE_MAX, ScanOptions,
+    commands::{BatchRollback, Commit, DeleteKeys, Gc, Mutation, MutationOp},
     gc::find_garbage,
     mvcc::{find_keys, records_of},
 };
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, Deadline, KeyRange, timestamp::LOGICAL_BITS};
 
 use crate::support::{Store, mutation, prewrite, ts};
+
+/// All timestamps are whole milliseconds, as deadlines are.
+const MS: u64 = 1 << LOGICAL_BITS;
 
 /// The outcome of a generated transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +30,9 @@ enum TxnOutcome {
     StillLocked,
 }
 
-/// A generated transaction and its outcome. Each mutation has a key index, an operation and a flag
-/// that selects a long value.
-type Txn = (Vec<(usize, MutationOp, bool)>, TxnOutcome);
+/// A generated transaction and its outcome. Each mutation has a key index, an operation, a flag
+/// that selects a long value, and an optional TTL in milliseconds.
+type Txn = (Vec<(usize, MutationOp, bool, Option<u64>)>, TxnOutcome);
 
 /// A generated read. `start` and `end` are key indexes, and an out-of-range index means unbounded.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +53,8 @@ fn keys() -> impl Strategy<Value = Vec<Bytes>> {
 
 fn txn() -> impl Strategy<Value = Txn> {
     use MutationOp::{Del, Lock, Put};
-    let change = (0..8_usize, select(vec![Put, Put, Put, Del, Lock]), any::<bool>());
+    let ttl = proptest::option::weighted(0.3, 0..30_u64);
+    let change = (0..8_usize, select(vec![Put, Put, Put, Del, Lock]), any::<bool>(), ttl);
     let ends = [TxnOutcome::Committed; 6]
         .into_iter()
         .chain([TxnOutcome::RolledBack, TxnOutcome::StillLocked]);
@@ -78,33 +82,36 @@ fn query() -> impl Strategy<Value = Query> {
 #[derive(Debug, Default)]
 struct Model {
     now: u64,
-    /// The versions of each key by commit timestamp. `None` is a delete.
-    versions: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
+    /// The versions of each key by commit timestamp.
+    versions: BTreeMap<Bytes, BTreeMap<u64, Mutation>>,
     /// The lock on each key, as a tuple of its start timestamp, whether it changes the value, and
     /// whether it is the primary lock.
     locks: BTreeMap<Bytes, (u64, bool, bool)>,
 }
 
-/// The result of reading a key: its value, or `Err` if it is locked.
-type Found = Result<Bytes, ()>;
+/// The result of reading a key: its pair, or `Err` if it is locked.
+type Found = Result<KvPair, ()>;
 
 impl Model {
     /// Runs the transactions against `store` and returns the resulting model.
     fn run(store: &mut Store, keys: &[Bytes], txns: Vec<Txn>) -> Model {
-        let mut model = Model { now: 1, ..Model::default() };
+        let mut model = Model { now: MS, ..Model::default() };
         for (changes, end) in txns {
             let start_ts = model.now;
-            model.now += 2;
+            model.now += 2 * MS;
 
             // The last mutation of a key wins. Keys locked by another transaction are skipped.
             let mut mutations = BTreeMap::new();
-            for (index, op, is_long) in changes {
+            for (index, op, is_long, ttl) in changes {
                 let key = keys[index % keys.len()].clone();
                 let len = if is_long { SHORT_VALUE_MAX + 1 } else { 3 };
                 let value =
                     if op == MutationOp::Put { format!("{start_ts:0len$}") } else { String::new() };
+                let ttl = ttl.filter(|_| op == MutationOp::Put);
+                let deadline = ttl.and_then(|ttl| Deadline::from_wire(start_ts + ttl * MS));
                 if !model.locks.contains_key(&key) {
-                    mutations.insert(key.clone(), mutation(op, key, value));
+                    mutations
+                        .insert(key.clone(), Mutation { deadline, ..mutation(op, key, value) });
                 }
             }
 
@@ -130,13 +137,13 @@ impl Model {
         let start_ts = ts(start);
         match end {
             TxnOutcome::Committed => {
-                let commit_ts = ts(start + 1);
+                let commit_ts = ts(start + MS);
                 store
                     .run(&Commit { keys, start_ts, commit_ts, missing_is_success: false })
                     .unwrap();
                 for one in request.mutations.iter().filter(|one| one.op != MutationOp::Lock) {
-                    let value = (one.op == MutationOp::Put).then(|| one.value.clone());
-                    self.versions.entry(one.key.clone()).or_default().insert(start + 1, value);
+                    let versions = self.versions.entry(one.key.clone()).or_default();
+                    versions.insert(commit_ts.0, one.clone());
                 }
             }
             TxnOutcome::RolledBack => store.run(&BatchRollback { keys, start_ts }).unwrap(),
@@ -158,8 +165,27 @@ impl Model {
         {
             return Some(Err(()));
         }
-        let (_, value) = self.versions.get(key)?.range(..=version).next_back()?;
-        value.clone().map(Ok)
+        let (commit_ts, change) = self.versions.get(key)?.range(..=version).next_back()?;
+        let Mutation { op, key, value, deadline, .. } = change.clone();
+        let now = ts(version.min(self.now));
+        let exists = op == MutationOp::Put && deadline.is_none_or(|deadline| now < deadline.ts());
+        exists.then_some(Ok(KvPair { key, value, commit_ts: ts(*commit_ts), deadline }))
+    }
+
+    /// Runs `read` as a store does. Returns the result and the timestamp that it holds for.
+    fn read<T>(&self, version: u64, read: impl Fn(Read<'_>) -> txn::Result<T>) -> (T, u64) {
+        match read(Read::at(ts(version))) {
+            Err(Error::NeedsTimestamp) => (read(Read::at(ts(self.now))).unwrap(), self.now),
+            result => (result.unwrap(), version),
+        }
+    }
+
+    /// Checks a batch get of `keys`.
+    fn check_gets(&self, store: &Store, keys: &[Bytes], version: u64) {
+        let (items, version) = self.read(version, |read| read.batch_get(&*store.snapshot(), keys));
+        let pairs = items.into_iter().map(|(key, item)| found(item.map(|it| it.into_pair(key))));
+        let expected = keys.iter().filter_map(|key| Some((key.clone(), self.get(key, version)?)));
+        assert_eq!(Vec::from_iter(pairs), Vec::from_iter(expected), "at {version}");
     }
 
     fn scan(&self, range: &KeyRange, version: u64, query: &Query) -> Vec<(Bytes, Found)> {
@@ -178,11 +204,11 @@ impl Model {
             match self.get(key, version) {
                 None => {}
                 Some(Err(())) => found.push((key.clone(), Err(()))),
-                Some(Ok(value)) => {
+                Some(Ok(pair)) => {
                     pairs += 1;
                     if (pairs - 1) % query.sample_step.max(1) == 0 {
-                        let value = if query.key_only { Bytes::new() } else { value };
-                        found.push((key.clone(), Ok(value)));
+                        let value = if query.key_only { Bytes::new() } else { pair.value };
+                        found.push((key.clone(), Ok(KvPair { value, ..pair })));
                     }
                 }
             }
@@ -194,7 +220,7 @@ impl Model {
 /// Converts a scan result to the model's representation.
 fn found(item: Result<KvPair, KeyError>) -> (Bytes, Found) {
     match item {
-        Ok(pair) => (pair.key, Ok(pair.value)),
+        Ok(pair) => (pair.key.clone(), Ok(pair)),
         Err(KeyError::Locked(lock)) => (lock.key, Err(())),
         Err(error) => panic!("{error}"),
     }
@@ -202,7 +228,7 @@ fn found(item: Result<KvPair, KeyError>) -> (Bytes, Found) {
 
 fn version(query: &Query, now: u64) -> u64 {
     // `u8::MAX` selects a read of the latest version.
-    if query.version == u8::MAX { u64::MAX } else { u64::from(query.version) % (now + 1) }
+    if query.version == u8::MAX { u64::MAX } else { u64::from(query.version) * MS % (now + MS) }
 }
 
 fn config() -> ProptestConfig {
@@ -228,12 +254,7 @@ proptest! {
         let snapshot = store.snapshot();
         for query in queries {
             let version = version(&query, model.now);
-            let read = Read::at(ts(version));
-            let items = read.batch_get(snapshot.as_ref(), &keys).unwrap().into_iter();
-            let value = |found: Result<(_, Bytes), _>| found.map(|(_, value)| value).map_err(drop);
-            let got: Vec<_> = items.map(|(key, found)| (key, value(found))).collect();
-            let expected = keys.iter().filter_map(|key| Some((key.clone(), model.get(key, version)?)));
-            prop_assert_eq!(got, expected.collect::<Vec<_>>());
+            model.check_gets(&store, &keys, version);
 
             let bound = |index: usize| keys.get(index).cloned().unwrap_or_default();
             let range = KeyRange::new(bound(query.start), bound(query.end));
@@ -243,9 +264,31 @@ proptest! {
                 key_only: query.key_only,
                 sample_step: query.sample_step,
             };
-            let items = read.scan(snapshot.as_ref(), &range, &options).unwrap();
+            let (items, at) = model.read(version, |read| read.scan(&*snapshot, &range, &options));
             let got: Vec<_> = items.into_iter().map(found).collect();
-            prop_assert_eq!(got, model.scan(&range, version, &query), "{:?} at {}", query, version);
+            prop_assert_eq!(got, model.scan(&range, at, &query), "{:?} at {}", query, at);
+
+            // A count covers the pairs before the first lock, and resumes right after them.
+            let count = |read: Read<'_>| read.count(&*snapshot, &range, &options, None);
+            let (page, at) = model.read(version, count);
+            let all = model.scan(&range, at, &Query { limit: usize::MAX, sample_step: 0, ..query });
+            let counted = all.iter().take(query.limit).map_while(|(_, found)| found.as_ref().ok());
+            let deadlines = Vec::from_iter(counted.map(|pair| pair.deadline));
+            prop_assert_eq!(page.count, deadlines.len() as u64);
+            prop_assert_eq!(page.count_deadline, deadlines.iter().flatten().min().copied());
+
+            let rest = &all[deadlines.len()..];
+            let locked = rest.iter().filter(|(_, found)| found.is_err() && deadlines.len() < query.limit);
+            let errors = page.found.into_iter().map(found);
+            prop_assert_eq!(Vec::from_iter(errors), Vec::from_iter(locked.cloned()));
+            if query.limit > 0 {
+                let is_unread = |key: &Bytes| match &page.resume_key {
+                    Some(resume_key) if query.reverse => key <= resume_key,
+                    Some(resume_key) => key >= resume_key,
+                    None => false,
+                };
+                prop_assert_eq!(all.iter().filter(|(key, _)| is_unread(key)).count(), rest.len());
+            }
         }
     }
 
@@ -258,20 +301,14 @@ proptest! {
     ) {
         let mut store = Store::new();
         let mut model = Model::run(&mut store, &keys, txns);
-        let safe_point = u64::from(safe_point) % (model.now + 1);
+        let safe_point = u64::from(safe_point) * MS % (model.now + MS);
         // All locks below the safe point must be resolved before GC runs.
         for (key, (start, ..)) in model.locks.extract_if(.., |_, (start, ..)| *start < safe_point) {
             store.run(&BatchRollback { keys: vec![key], start_ts: ts(start) }).unwrap();
         }
         let check_reads = |store: &Store| {
-            for version in (safe_point..=model.now).chain([u64::MAX]) {
-                for key in &keys {
-                    let got = match store.get(key, version) {
-                        Ok(value) => value.map(Ok),
-                        Err(_) => Some(Err(())),
-                    };
-                    assert_eq!(got, model.get(key, version), "{key:?} at {version}");
-                }
+            for version in (safe_point..=model.now).step_by(MS as usize).chain([u64::MAX]) {
+                model.check_gets(store, &keys, version);
             }
         };
         let mut range = KeyRange::all();
@@ -294,8 +331,8 @@ proptest! {
             let records = records_of(store.snapshot().as_ref(), key).unwrap();
             let old = records.writes.iter().filter(|(at, _)| *at <= ts(safe_point));
             let old = old.filter(|(at, write)| !(*at == ts(safe_point) && write.has_rollback()));
-            let old: Vec<_> = old.map(|(_, write)| write.kind).collect();
-            prop_assert!(old.is_empty() || old == [WriteKind::Put], "{:?} {:?}", key, old);
+            let old: Vec<_> = old.map(|(_, write)| write.is_live_at(ts(safe_point))).collect();
+            prop_assert!(old.is_empty() || old == [true], "{:?} {:?}", key, old);
             for (start_ts, _) in records.values {
                 let is_lock = |lock: &txn::Lock| lock.start_ts == start_ts && lock.kind == LockKind::Put;
                 let is_used = records.writes.iter().any(|(_, write)| write.start_ts == start_ts)
@@ -330,8 +367,7 @@ proptest! {
                 let records = records_of(store.snapshot().as_ref(), key).unwrap();
                 prop_assert_eq!(records, Default::default());
             } else {
-                let got = store.get(key, TimeStamp::MAX.0).map_err(drop);
-                prop_assert_eq!(got.transpose(), model.get(key, u64::MAX));
+                model.check_gets(&store, std::slice::from_ref(key), u64::MAX);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Tests that reads detect the data that a later read would see. The coprocessor cache relies on it.
 
 use txn::{CursorOptions, Isolation, Lock, LockKind, Read, Write, WriteKind};
-use types::KeyRange;
+use types::{Deadline, KeyRange};
 
 use crate::support::{Store, bytes, put_record, ts};
 
@@ -10,6 +10,14 @@ const READ_TS: u64 = 50;
 #[test]
 fn every_read_path_detects_exactly_the_newer_data() {
     assert_eq!(first_mistake(), None);
+}
+
+#[test]
+fn coming_expiry_counts_as_newer_data() {
+    let store = store_with(0, None, None);
+    let expiring = Write { deadline: Deadline::at_unix_ms(1).ok(), ..put_record(4, "v") };
+    store.put_write("k", 5, &expiring);
+    assert!(!verdicts(&store).contains(&false));
 }
 
 #[test]

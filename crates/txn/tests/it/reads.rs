@@ -36,7 +36,30 @@ fn batch_get_continues_past_locked_key() {
     let found = Read::at(ts(20)).batch_get(snapshot.as_ref(), &keys).unwrap();
     assert_eq!(found.len(), 2);
     assert!(matches!(&found[0], (key, Err(KeyError::Locked(_))) if key == "k"));
-    assert_eq!(found[1], (bytes("a"), Ok((ts(5), bytes("va")))));
+    let version = txn::Version { value: bytes("va"), commit_ts: ts(5), deadline: None };
+    assert_eq!(found[1], (bytes("a"), Ok(version)));
+}
+
+#[test]
+fn paged_scan_ends_at_its_size_limit_and_count_when_it_is_due() {
+    let store = Store::new();
+    for number in 0..5000 {
+        store.put_committed(format!("{number:04}"), 4, 5, [7; 1020]);
+    }
+    let snapshot = store.snapshot();
+    let read = Read::at(ts(9));
+    let all = types::KeyRange::all();
+
+    for (reverse, resume_key) in [(false, "4096"), (true, "0903")] {
+        let options = ScanOptions { reverse, ..ScanOptions::limit(9000) };
+        let page = read.scan_page(&*snapshot, &all, &options, Some(&|| false)).unwrap();
+        assert_eq!((page.found.len(), page.resume_key), (4096, Some(bytes(resume_key))));
+        assert_eq!(read.scan(&*snapshot, &all, &options).unwrap().len(), 5000);
+
+        let count = |is_due| read.count(&*snapshot, &all, &options, Some(&|| is_due)).unwrap();
+        assert_eq!((count(true).count, count(true).resume_key), (4096, Some(bytes(resume_key))));
+        assert_eq!((count(false).count, count(false).resume_key), (5000, None));
+    }
 }
 
 #[test]

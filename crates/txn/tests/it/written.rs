@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use txn::{Lock, LockKind, ScanOptions, Write, WriteKind, Written, written};
-use types::{Bytes, KeyRange};
+use types::{Bytes, Deadline, KeyRange};
 
-use crate::support::{Store, list, put_record, ts};
+use crate::support::{Store, list, ms, put_record, ts};
 
 fn found(store: &Store, since: u64, until: u64, limit: usize) -> Written {
     written(&*store.snapshot(), &KeyRange::all(), ts(since), ts(until), limit).unwrap()
@@ -30,18 +30,21 @@ proptest! {
     /// Every key that is not listed must have the same value at `since` and at `until`.
     #[test]
     fn unlisted_keys_are_unchanged(
-        records in proptest::collection::btree_map((0u8..6, 1u64..40), 0u8..4, 0..60),
+        records in proptest::collection::btree_map((0u8..6, 1u64..40), 0u8..6, 0..60),
         (since, until) in (0u64..40, 0u64..40),
         limit in 1usize..4,
     ) {
-        let until = until.max(since);
+        let until = ms(until.max(since)).0;
+        let since = ms(since).0;
         let store = Store::new();
         for ((key, at), kind) in records {
+            let deadline = Deadline::at_unix_ms(at + 7).ok().filter(|_| kind > 3);
+            let at = ms(at).0;
             let write = match kind {
                 0 => Write::new(WriteKind::Delete, ts(at)),
                 1 => Write::rollback(ts(at), true),
                 2 => Write::new(WriteKind::Lock, ts(at)),
-                _ => put_record(at, at.to_string()),
+                _ => Write { deadline, ..put_record(at, at.to_string()) },
             };
             store.put_write([key], at, &write);
         }

@@ -86,6 +86,7 @@ impl Attempt<'_> {
         was_locked: bool,
     ) -> Result<()> {
         if lock.kind == LockKind::Put {
+            lock.deadline = mutation.deadline;
             if mutation.value.len() <= SHORT_VALUE_MAX {
                 lock.short_value = Some(mutation.value.clone());
             } else {

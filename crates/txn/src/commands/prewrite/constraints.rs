@@ -1,12 +1,12 @@
 //! Checks what the client expects of a key: that an inserted key is new, and its assertions.
 
-use types::TimeStamp;
+use types::{TimeStamp, marks::mutant};
 
 use super::{AssertionLevel, Attempt, Mutation, MutationOp};
 use crate::{
     error::{Assertion, KeyError, Result},
     layout::Key,
-    write::WriteKind,
+    write::Write,
 };
 
 impl Attempt<'_> {
@@ -19,10 +19,28 @@ impl Attempt<'_> {
     /// Checks that the key of an `Insert` or a `CheckNotExists` does not exist.
     pub(super) fn check_absence(&mut self, mutation: &Mutation, key: &Key) -> Result<()> {
         let must_not_exist = matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists);
-        if must_not_exist && self.reader.exists(key, TimeStamp::MAX)? {
+        if must_not_exist && self.exists(key)? {
             return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
         }
         Ok(())
+    }
+
+    /// Returns whether the latest version of `key` exists for this transaction.
+    pub(super) fn exists(&mut self, key: &Key) -> Result<bool> {
+        let mut change = self.reader.change_at(key, TimeStamp::MAX)?;
+        if mutant!("txn_insert_ignores_deadline")
+            && let Some((_, write)) = &mut change
+        {
+            write.deadline = None;
+        }
+        Ok(self.is_live(change.as_ref()))
+    }
+
+    /// Returns whether a key's latest `change` is a put that has not expired for this transaction.
+    /// If the conflict check was skipped, the put can be newer than the transaction.
+    fn is_live(&self, change: Option<&(TimeStamp, Write)>) -> bool {
+        let read_ts = self.request.read_ts();
+        change.is_some_and(|(commit_ts, write)| write.is_live_at(read_ts.max(*commit_ts)))
     }
 
     /// Checks the client's assertion about the key. `skipped` is true if the conflict check was
@@ -43,11 +61,11 @@ impl Attempt<'_> {
         }
 
         let change = self.reader.change_at(key, TimeStamp::MAX)?;
-        let put = change.as_ref().filter(|(_, write)| write.kind == WriteKind::Put);
+        let exists = self.is_live(change.as_ref());
         let is_satisfied = match mutation.assertion {
             Assertion::None => true,
-            Assertion::Exist => put.is_some(),
-            Assertion::NotExist => put.is_none(),
+            Assertion::Exist => exists,
+            Assertion::NotExist => !exists,
         };
         if is_satisfied {
             return Ok(());

@@ -74,6 +74,7 @@ impl Attempt<'_> {
         let Some(kind) = lock.write_kind() else { return };
         let write = Write {
             short_value: lock.short_value,
+            deadline: lock.deadline,
             last_change: lock.last_change,
             ..Write::new(kind, lock.start_ts)
         };

@@ -1,10 +1,10 @@
 //! Handles a key that the transaction has prewritten before, in a retry or in an earlier flush.
 
-use types::{TimeStamp, key, marks::mutant};
+use types::{key, marks::mutant};
 
 use super::{Attempt, Mode, Mutation, MutationOp};
 use crate::{
-    LastChange,
+    LastChange, Read,
     error::{KeyError, Result},
     layout::Key,
     lock::{Lock, LockKind},
@@ -69,11 +69,9 @@ impl Attempt<'_> {
         // The transaction's own flushed write takes precedence over the committed data.
         if matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists) {
             let exists = match old.kind {
-                LockKind::Put => true,
+                LockKind::Put => Read::at(request.read_ts()).is_live(old.deadline)?,
                 LockKind::Delete => false,
-                LockKind::Lock | LockKind::Pessimistic => {
-                    self.reader.exists(key, TimeStamp::MAX)?
-                }
+                LockKind::Lock | LockKind::Pessimistic => self.exists(key)?,
             };
             if exists {
                 return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
@@ -98,7 +96,8 @@ impl Attempt<'_> {
         if had_long_value && (kind == LockKind::Delete || mutation.value.len() <= SHORT_VALUE_MAX) {
             self.changes.delete_value(key, request.start_ts);
         }
-        let lock = Lock { kind, short_value: None, last_change: LastChange::Unknown, ..lock };
+        let last_change = LastChange::Unknown;
+        let lock = Lock { kind, short_value: None, deadline: None, last_change, ..lock };
         self.write(key, mutation, lock, false)
     }
 }

@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 
 use goldenscript::Argument;
 use txn::commands::{Mutation, MutationOp};
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, Deadline, KeyRange, TimeStamp};
 
 use crate::support::bytes;
 
@@ -106,8 +106,9 @@ impl<'a> Arguments<'a> {
     }
 
     /// Consumes all remaining arguments as mutations: `a=1`, `insert/a=1`, `delete/a`, `lock/a` or
-    /// `check-not-exists/a`.
+    /// `check-not-exists/a`. The option `deadline=` applies to all values.
     pub(crate) fn mutations(&mut self) -> Fallible<Vec<Mutation>> {
+        let deadline = Deadline::from_wire(self.ts_option("deadline")?.0);
         let mutation = |argument: &'a Argument| {
             let (name, value) = match argument {
                 Argument::KeyValue(name, value) => (name, Some(parse_value(value)?)),
@@ -124,8 +125,9 @@ impl<'a> Arguments<'a> {
                 ("check-not-exists", None) => MutationOp::CheckNotExists,
                 _ => return Err(format!("invalid mutation: {argument}").into()),
             };
+            let deadline = deadline.filter(|_| value.is_some());
             let value = value.unwrap_or_default();
-            Ok(Mutation { op, key: bytes(key), value, ..Mutation::default() })
+            Ok(Mutation { op, key: bytes(key), value, deadline, ..Mutation::default() })
         };
 
         self.0.drain(..).map(mutation).collect()

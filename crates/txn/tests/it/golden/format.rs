@@ -7,7 +7,7 @@ use txn::{
     commands::{LockedKey, PrewriteResponse, SecondaryLocks, TxnAction, TxnStatus},
     layout::split_version,
 };
-use types::{Bytes, Cf, Modify, TimeStamp, key};
+use types::{Bytes, Cf, Deadline, Modify, TimeStamp, key};
 
 use super::arguments::Fallible;
 
@@ -24,6 +24,11 @@ pub(crate) fn ts(ts: TimeStamp) -> String {
 /// Formats a key or value. Anything longer than 64 bytes is shown as `size/N`.
 pub(crate) fn text(bytes: &[u8]) -> String {
     if bytes.len() > 64 { format!("size/{}", bytes.len()) } else { key::display(bytes) }
+}
+
+/// Formats a deadline as a suffix of its value.
+pub(crate) fn until(deadline: Option<Deadline>) -> String {
+    deadline.map_or(String::new(), |deadline| format!(" until {}", ts(deadline.ts())))
 }
 
 pub(crate) fn text_list(texts: &[Bytes]) -> String {
@@ -79,6 +84,7 @@ pub(crate) fn lock(lock: &Lock) -> String {
 fn holder(lock: &Lock) -> String {
     let value =
         lock.short_value.as_ref().map_or(String::new(), |value| format!(" {}", text(value)));
+    let value = value + &until(lock.deadline);
     let mut out = format!("{}{value} by {}", lock_kind(lock.kind), ts(lock.start_ts));
     out += &lock_details(&lock.info(&txn::Key::new(Bytes::new())));
     if lock.is_pipelined() {
@@ -134,7 +140,7 @@ fn lock_details(info: &LockInfo) -> String {
 }
 
 pub(crate) fn write(write: &Write) -> String {
-    let by = format!(" by {}", ts(write.start_ts));
+    let by = format!("{} by {}", until(write.deadline), ts(write.start_ts));
     let mut out = match write.kind {
         WriteKind::Put => match &write.short_value {
             Some(value) => format!("put {}{by}", text(value)),
@@ -182,7 +188,9 @@ pub(crate) fn pairs(items: &[Result<KvPair, KeyError>], key_only: bool) -> Strin
         .iter()
         .map(|item| match item {
             Ok(pair) if key_only && pair.value.is_empty() => text(&pair.key),
-            Ok(pair) => format!("{}={}", text(&pair.key), text(&pair.value)),
+            Ok(pair) => {
+                format!("{}={}{}", text(&pair.key), text(&pair.value), until(pair.deadline))
+            }
             Err(KeyError::Locked(lock)) => {
                 format!("{} locked by {}", text(&lock.key), ts(lock.start_ts))
             }
@@ -250,7 +258,7 @@ pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], wants_details: 
                 TimeStamp::ZERO => String::new(),
                 at => format!(", locked with conflict at {}", ts(at)),
             };
-            format!("{}{state}{conflict}", text(key))
+            format!("{}{state}{}{conflict}", text(key), until(result.deadline))
         })
         .collect();
     if formatted.is_empty() { "ok".to_owned() } else { format!("ok: {}", formatted.join("; ")) }
