@@ -1,7 +1,8 @@
 //! Errors returned by the storage layer.
 
 use types::{
-    ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError, RegionId, TimeStamp,
+    ApiMode, ApiVersion, ClusterId, Code, ErrorClass, FeatureLevel, KeyMode, RegionError, RegionId,
+    TimeStamp,
 };
 
 /// The result of a storage operation.
@@ -104,6 +105,13 @@ pub enum Error {
     /// The write has the fencing token of an earlier follower of the standby.
     #[error("cannot write: another follower or a promotion has taken over the standby")]
     StaleStandbyToken,
+    /// A prewrite has a deadline, which the cluster's feature level does not include.
+    #[error(
+        "cannot write a transactional key with a TTL: the cluster is at feature level {0}, and \
+         needs level {needed}",
+        needed = FeatureLevel::DEADLINES
+    )]
+    DeadlinesNotEnabled(FeatureLevel),
     /// A read has exceeded the store's time limit. A smaller read may succeed.
     #[error("{0}")]
     ReadTimeout(String),
@@ -117,6 +125,10 @@ pub enum Error {
     /// ([`crate::Storage::view_by_index`]). This error is never sent to clients.
     #[error("leader lease expired: the read requires a read index")]
     LeaseExpired,
+    /// A read at `TimeStamp::MAX` has found a deadline, and must be repeated at
+    /// [`crate::Storage::current_ts`]. This error is never sent to clients.
+    #[error("cannot read a key with a deadline at the maximum timestamp")]
+    NeedsTimestamp,
     /// The storage engine failed or rejected the operation.
     #[error(transparent)]
     Engine(#[from] engine::Error),
@@ -144,6 +156,8 @@ impl Error {
             | Error::ApiVersionMismatch { .. }
             | Error::KeyspacePrefix { .. }
             | Error::TtlNotEnabled
+            | Error::DeadlinesNotEnabled(_)
+            | Error::NeedsTimestamp
             | Error::UnknownColumnFamily(_)
             | Error::KeyTooLarge { .. }
             | Error::ValueTooLarge { .. }
@@ -177,10 +191,13 @@ impl Error {
             Error::ReadTimeout(_) => Code::ReadTimeout,
             Error::ResponseTooLarge(_) => Code::ResponseTooLarge,
             Error::TtlNotEnabled => Code::TtlNotEnabled,
+            Error::DeadlinesNotEnabled(_) => Code::UpgradeUnfinished,
             Error::UnknownColumnFamily(_) => Code::UnknownColumnFamily,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,
             Error::ValueTooLarge { .. } => Code::ValueTooLarge,
-            Error::FlashbackNotPrepared(_) | Error::InvalidRequest(_) => Code::InvalidRequest,
+            Error::FlashbackNotPrepared(_) | Error::InvalidRequest(_) | Error::NeedsTimestamp => {
+                Code::InvalidRequest
+            }
             Error::FlashbackInProgress { .. } | Error::Overloaded { .. } | Error::LeaseExpired => {
                 Code::ServerIsBusy
             }

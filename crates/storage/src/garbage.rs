@@ -13,11 +13,11 @@ mod marks;
 #[cfg(test)]
 mod tests;
 
-use std::ops::AddAssign;
+use std::{ops::AddAssign, time::Duration};
 
 use engine::{Iter, Snapshot, VERSION_BYTES};
-use txn::gc::Examiner;
-use types::{ApiMode, Bytes, Cf, KeyRange, TimeStamp};
+use txn::gc::{Examiner, Expiry};
+use types::{ApiMode, Bytes, Cf, Deadline, KeyRange, TimeStamp};
 
 use self::changed::ChangedKeys;
 pub(crate) use self::marks::{Mark, Marks};
@@ -28,6 +28,13 @@ pub(crate) const PAGE_BYTES_MAX: u64 = 4 << 20;
 
 /// A page ends once its deletions total this many bytes. This bounds the size of a command.
 const DELETION_BYTES_MAX: u64 = 1 << 20;
+
+/// A key with a deadline causes a scan at most this many times per TTL. In a range whose keys expire
+/// continuously, every round would otherwise read the writes of a whole TTL.
+const SCANS_PER_TTL: u32 = 16;
+
+/// The part of the resulting delay that is waived, so that GC removes keys with short TTLs on time.
+const DELAY_WAIVED: Duration = Duration::from_secs(60);
 
 /// The I/O of MVCC GC or of a TTL sweep, for rate limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,7 +113,7 @@ impl Scan {
             }
 
             let deletion_bytes = match self.garbage {
-                Garbage::Versions => examine_versions(&mut examiner, records, &mut page)?,
+                Garbage::Versions => self.examine_versions(&mut examiner, records, &mut page)?,
                 Garbage::Expired(cf) => self.examine_expiry(cf, records, &mut page)?,
             };
             if deletion_bytes > 0 {
@@ -122,6 +129,34 @@ impl Scan {
             || page.keys.len() >= self.keys_max
             || page.cost.scanned_bytes >= PAGE_BYTES_MAX
             || page.cost.written_bytes >= DELETION_BYTES_MAX
+    }
+
+    /// Examines the versions of a key and moves past them. Returns the size of their deletions.
+    fn examine_versions(
+        &self,
+        examiner: &mut Examiner,
+        records: &mut dyn Iter,
+        page: &mut Page,
+    ) -> Result<usize, txn::Error> {
+        let examined = examiner.examine(records)?;
+        page.records += examined.records;
+        page.cost.scanned_bytes += examined.bytes as u64;
+        if let Some(due) = examined.due {
+            page.mark.add_pending(examined.sequence, due.0);
+        }
+        if let Some(expiry) = examined.expiry {
+            page.mark.add_pending(expiry.sequence, self.next_visit(expiry).0);
+        }
+        Ok(examined.deletion_bytes)
+    }
+
+    /// Returns the safe point at which a later scan must visit an expiring key.
+    fn next_visit(&self, expiry: Expiry) -> TimeStamp {
+        let delay = (expiry.ttl / SCANS_PER_TTL).saturating_sub(DELAY_WAIVED);
+        match Deadline::after(TimeStamp(self.revisit_at), delay) {
+            Ok(delayed) => expiry.due.max(delayed.ts()),
+            Err(_) => expiry.due,
+        }
     }
 
     /// Examines a raw pair and moves past it. Returns the size of its deletion, or 0 if it stays.
@@ -166,19 +201,4 @@ impl AddAssign for ScanCost {
         self.scanned_bytes += other.scanned_bytes;
         self.written_bytes += other.written_bytes;
     }
-}
-
-/// Examines the versions of a key and moves past them. Returns the size of their deletions.
-fn examine_versions(
-    examiner: &mut Examiner,
-    records: &mut dyn Iter,
-    page: &mut Page,
-) -> Result<usize, txn::Error> {
-    let examined = examiner.examine(records)?;
-    page.records += examined.records;
-    page.cost.scanned_bytes += examined.bytes as u64;
-    if let Some(due) = examined.due {
-        page.mark.add_pending(examined.sequence, due.0);
-    }
-    Ok(examined.deletion_bytes)
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use engine::Snapshot;
-use txn::{Write, WriteKind};
+use txn::Write;
 use types::{
     ApiMode, Bytes, Cf, KeyMode, KeyRange, TimeStamp,
     key::{
@@ -38,7 +38,8 @@ pub struct Space {
 pub struct Cursor {
     /// The next stored key.
     pub key: Bytes,
-    /// The start timestamp of that key's newest put or delete, if the scan has passed it.
+    /// The start timestamp of that key's newest put or delete, if the scan has passed it. It is zero
+    /// if the key does not exist.
     pub newest_ts: Option<TimeStamp>,
 }
 
@@ -62,12 +63,14 @@ pub struct Query {
     pub prefix: Bytes,
     /// The start of the page.
     pub cursor: Cursor,
+    /// The timestamp by which transactional keys expire.
+    pub now_ts: TimeStamp,
 }
 
 impl Query {
     /// Returns the stored keys that remain to be scanned.
     pub fn range(&self) -> KeyRange {
-        let mut range = KeyRange::new(self.prefix.clone(), key::prefix_end(&self.prefix));
+        let mut range = KeyRange::prefix(&self.prefix);
         if self.key_mode != Some(KeyMode::Raw) {
             range = txn::layout::stored_range(&range);
         }
@@ -127,7 +130,9 @@ impl Query {
                     let parts = value::decode(self.api, iter.value());
                     !parts.map_err(|error| corrupt(error.to_string()))?.is_expired(now_ms)
                 } else {
-                    is_newest_put(*cf, &stored, iter.value(), &mut newest_ts).map_err(corrupt)?
+                    let value = iter.value();
+                    is_live_put(*cf, &stored, value, self.now_ts, &mut newest_ts)
+                        .map_err(corrupt)?
                 };
 
                 let prefix = self.longer_prefix(&key);
@@ -181,10 +186,11 @@ impl Space {
 }
 
 /// Returns whether a commit record or a long value holds its key's current value.
-fn is_newest_put(
+fn is_live_put(
     cf: Cf,
     stored: &[u8],
     value: &[u8],
+    now_ts: TimeStamp,
     newest_ts: &mut Option<TimeStamp>,
 ) -> Result<bool, String> {
     if cf == Cf::Default {
@@ -196,13 +202,16 @@ fn is_newest_put(
     if newest_ts.is_some() || !write.is_change() {
         return Ok(false);
     }
-    *newest_ts = Some(write.start_ts);
-    Ok(write.kind == WriteKind::Put)
+    let is_live = write.is_live_at(now_ts);
+    *newest_ts = Some(if is_live { write.start_ts } else { TimeStamp::ZERO });
+    Ok(is_live)
 }
 
 #[cfg(test)]
 mod tests {
     use engine::{Engine as _, MemoryEngine, WriteBatch};
+    use txn::WriteKind;
+    use types::Deadline;
 
     use super::*;
 
@@ -216,9 +225,12 @@ mod tests {
             ("a/2", WriteKind::Put, 10),
             ("b/1", WriteKind::Put, 10),
             ("b/1", WriteKind::Delete, 20),
+            ("b/expired", WriteKind::Put, 10),
         ] {
+            let deadline = Deadline::at_unix_ms(if key == "b/expired" { 5 } else { 6 }).ok();
+            let deadline = deadline.filter(|_| kind == WriteKind::Put);
             let key = txn::Key::new(key);
-            let write = Write::new(kind, TimeStamp(start_ts)).encode();
+            let write = Write { deadline, ..Write::new(kind, TimeStamp(start_ts)) }.encode();
             batch.put(Cf::Write, key.at(TimeStamp(start_ts + 1)), write);
             if kind == WriteKind::Put {
                 batch.put(Cf::Default, key.at(TimeStamp(start_ts)), vec![0; 1000]);
@@ -228,12 +240,14 @@ mod tests {
         engine.write(batch).unwrap();
         let snapshot = engine.snapshot().unwrap();
 
-        for (is_due, expected_pages) in [(false, 1), (true, 10)] {
+        for (is_due, expected_pages) in [(false, 1), (true, 12)] {
             let mut pages = Vec::new();
             let mut next = Some(Cursor::default());
             while let Some(cursor) = next {
                 let key_mode = Some(KeyMode::Txn);
-                let query = Query { api: ApiMode::V1, key_mode, prefix: Bytes::new(), cursor };
+                let now_ts = TimeStamp::compose(5, 0);
+                let prefix = Bytes::new();
+                let query = Query { api: ApiMode::V1, key_mode, prefix, cursor, now_ts };
                 let page = query.scan(&*snapshot, &KeyRange::all(), 0, &|| is_due).unwrap();
                 pages.push(page.prefixes);
                 next = page.next;
@@ -247,8 +261,8 @@ mod tests {
             assert_eq!(pages.len(), expected_pages);
             assert_eq!(sums(|it| it.live_keys), [2, 0]);
             assert_eq!(sums(|it| it.live_bytes / 1000), [2, 0]);
-            assert_eq!(sums(|it| it.old_versions), [2, 2]);
-            assert_eq!(sums(|it| it.old_bytes / 1000), [1, 1]);
+            assert_eq!(sums(|it| it.old_versions), [2, 3]);
+            assert_eq!(sums(|it| it.old_bytes / 1000), [1, 2]);
         }
     }
 }

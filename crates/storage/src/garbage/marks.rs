@@ -2,7 +2,8 @@
 //!
 //! Invariant: a key that has garbage at time `t` has a record whose sequence number is at least
 //! [`Mark::scan_from`]`(t)`. Lowering any number in a mark preserves the invariant. Marks can
-//! therefore be merged to bound their size, and losing an update only costs a longer scan.
+//! therefore be merged to bound their size, and losing an update only costs a longer scan. The
+//! one exception is an expired put with a long TTL, which `garbage.rs` may schedule a little late.
 
 use std::{
     collections::BTreeMap,

@@ -12,12 +12,15 @@ use txn::{
     commands::{Command, Gc},
     layout::Key,
 };
-use types::{key, marks::set_mutant};
+use types::{key, marks::set_mutant, timestamp::LOGICAL_BITS};
 
 use super::*;
 
 const EXPIRED: Garbage = Garbage::Expired(Cf::Write);
 const SEEDS: u64 = 40;
+
+/// All times are whole milliseconds, as deadlines are.
+const MS: u64 = 1 << LOGICAL_BITS;
 
 /// An engine and its marks. Both kinds of garbage use encoded keys in the `write` column family.
 struct World {
@@ -160,7 +163,10 @@ fn random_write(time: u64, rng: &mut Rng) -> Write {
         1 => Write::new(WriteKind::Lock, TimeStamp(1)),
         2 => Write::rollback(TimeStamp(time), true),
         3 => Write { has_overlapped_rollback: true, ..put() },
-        4 => Write { ingested_by: Some(TimeStamp(time + rng.range(0..80))), ..put() },
+        4 => Write { ingested_by: Some(TimeStamp(time + rng.range(0..80) * MS)), ..put() },
+        5..8 => {
+            Write { deadline: Deadline::from_wire(time + rng.range(0..80) * MS - 9 * MS), ..put() }
+        }
         _ => put(),
     }
 }
@@ -170,11 +176,11 @@ fn matches_full_scans(garbage: Garbage, seed: u64) -> bool {
     let rng = &mut Rng::new(seed);
     let mut world = World::open(garbage, SimFs::new());
     let keys = rng.range(5..120);
-    let mut now = 100;
+    let mut now = 100 * MS;
 
     for _ in 0..600 {
         // Writes may be older than earlier rounds, and region boundaries differ in every round.
-        let time = rng.range(now - 20..now + 60);
+        let time = now - 20 * MS + rng.range(0..80) * MS;
         let first = rng.range(0..keys);
         let region = if rng.chance(0.5) { KeyRange::all() } else { range(first, first + 30) };
         let scan = Scan { records_max: rng.range(1..80) as usize, ..world.scan_at(now) };
@@ -182,7 +188,7 @@ fn matches_full_scans(garbage: Garbage, seed: u64) -> bool {
         match rng.range(0..100) {
             0..45 => world.write(first, time, &random_write(time, rng)),
             45..47 => world.install(first, time, rng),
-            47..55 => now += rng.range(1..10),
+            47..55 => now += rng.range(1..10) * MS,
             55..63 => world.checkpoint(),
             63..65 => world.manual.engine().write(world.marks.take_changes()).unwrap(),
             65..70 => drop(world.manual.step(Work::Flush).unwrap()),
@@ -220,6 +226,38 @@ fn forgetting_skipped_keys_is_detected() {
     let detected = [Garbage::Versions, EXPIRED].map(is_detected);
     set_mutant(None);
     assert_eq!(detected, [true, true]);
+}
+
+#[test]
+fn long_ttls_cause_few_scans_and_little_delay() {
+    const KEYS: u64 = 1000;
+    const MINUTE: u64 = 60_000 * MS;
+    const TTL: u64 = 1440 * MINUTE;
+    let until = |deadline| Write { deadline: Deadline::from_wire(deadline), ..put() };
+
+    // One key expires per minute.
+    let mut world = World::open(Garbage::Versions, SimFs::new());
+    for number in 0..KEYS {
+        world.write(number * 237 % KEYS, number * MINUTE, &until(number * MINUTE + TTL));
+    }
+    assert_eq!(world.count_round(KEYS * MINUTE), (0, KEYS as usize));
+
+    // The renewal of an old key does not cause a scan of its neighbours.
+    world.write(0, 1100 * MINUTE, &until(TTL + MINUTE));
+    assert!(matches!(world.count_round(1099 * MINUTE), (0, 2..=20)));
+    assert!(matches!(world.count_round(1100 * MINUTE), (1, 2..=20)));
+    assert_eq!(world.count_round(1101 * MINUTE), (0, 0));
+
+    let mut collected = 0;
+    let mut scans = 0;
+    for minutes in (0..KEYS + 100).step_by(10) {
+        let (keys, records) = world.count_round(TTL + minutes * MINUTE);
+        collected += keys as u64;
+        scans += usize::from(records > 0);
+        assert!(collected + 100 >= minutes, "{collected} keys after {minutes} minutes");
+    }
+    assert_eq!(collected, KEYS);
+    assert!(scans <= 16, "{scans} scans");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time:
 
 use engine::Snapshot;
 use raftstore::{lock_table::LockTable, traffic::Served};
-use runtime::{LogLimiter, blocking, wait::Wait};
+use runtime::{LogLimiter, blocking};
 use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{PessimisticLock, PessimisticLockResponse},
@@ -37,7 +37,7 @@ use super::{
     latched::{LatchTable, Latched},
     lock_waits::{LockWait, WaitTable},
     storage::LeaderSnapshot,
-    ts_limit::{TsLimit, tso_unavailable},
+    ts_limit::TsLimit,
 };
 use crate::{
     Error, KeyModeGuard, Purpose, Result, TxnWrite,
@@ -646,15 +646,11 @@ impl Storage {
             executor.mark_synced(region, term);
             return Ok(());
         }
-        let Some(timestamps) = &executor.timestamps else {
-            // Without a TSO this is a standalone store, so no other store has served reads.
-            executor.mark_synced(region, term);
-            return Ok(());
-        };
 
-        let fetched = Wait::Scheduler.on(Box::pin(self.fetch_timestamp(&**timestamps))).await?;
-        let now = fetched.map_err(|reason| tso_unavailable(&reason))?;
-        executor.concurrency.raise_max_ts(now);
+        // Without a TSO this is a standalone store, so no other store has served reads.
+        if executor.timestamps.is_some() {
+            executor.concurrency.raise_max_ts(self.current_ts().await?);
+        }
         executor.mark_synced(region, term);
         Ok(())
     }
@@ -662,6 +658,7 @@ impl Storage {
     pub(super) fn txn_error(&self, error: txn::Error) -> Error {
         let error = match error {
             txn::Error::Engine(error) => error,
+            txn::Error::NeedsTimestamp => return Error::NeedsTimestamp,
             other => value::undecodable(other.to_string()),
         };
         self.inner().on_engine_error(&error);

@@ -212,6 +212,20 @@ impl TsLimit {
 }
 
 impl Storage {
+    /// Fetches a timestamp from the TSO. Unlike the store's estimate of that time, it is never below
+    /// an acknowledged commit.
+    ///
+    /// # Errors
+    ///
+    /// Returns `ServerIsBusy` if the TSO is unavailable.
+    pub async fn current_ts(&self) -> Result<TimeStamp> {
+        let Some(timestamps) = &self.inner().executor().timestamps else {
+            return Err(tso_unavailable("the store has no scheduler"));
+        };
+        let fetched = Wait::Scheduler.on(Box::pin(self.fetch_timestamp(&**timestamps))).await?;
+        fetched.map_err(|reason| tso_unavailable(&reason))
+    }
+
     /// Fetches a timestamp, and updates the limit. The inner error is the reason why the TSO is
     /// unavailable.
     ///

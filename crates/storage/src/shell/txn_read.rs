@@ -103,7 +103,7 @@ impl TxnView {
     ///
     /// # Errors
     ///
-    /// Returns an error if the engine fails.
+    /// Returns [`Error::NeedsTimestamp`] if the read needs a new view, or an error if the engine fails.
     pub fn read<T>(
         &self,
         at: &Read<'_>,
@@ -126,7 +126,8 @@ impl Storage {
     /// Performs a transactional read at the timestamp of `at`. After this call, a transaction can
     /// commit at or below that timestamp only if it has already started to commit. The closure
     /// `read` receives a copy of `at`, which is converted to a stale read if the request is served
-    /// as one. The inner error is a key error.
+    /// as one. A read at `TimeStamp::MAX` that finds a deadline runs again at a current timestamp.
+    /// The inner error is a key error.
     ///
     /// # Errors
     ///
@@ -137,11 +138,19 @@ impl Storage {
         ctx: &RequestContext,
         target: ReadTarget<'_>,
         at: &Read<'_>,
-        read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>,
+        read: impl Fn(&Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<Result<T, KeyError>> {
-        match self.txn_view(ctx, target, at).await? {
-            Ok(view) => view.read(at, read),
-            Err(error) => Ok(Err(error)),
+        let mut at = *at;
+        loop {
+            let view = match self.txn_view(ctx, target, &at).await? {
+                Ok(view) => view,
+                Err(error) => return Ok(Err(error)),
+            };
+            match view.read(&at, &read) {
+                Err(Error::NeedsTimestamp) => drop(view),
+                result => return result,
+            }
+            at = at.repeated_at(Box::pin(self.current_ts()).await?);
         }
     }
 

@@ -20,7 +20,7 @@ use txn::{
         PrewriteResponse,
     },
 };
-use types::{ApiMode, KeyRange, RegionError, TimeStamp};
+use types::{ApiMode, Deadline, KeyRange, RegionError, TimeStamp};
 
 use crate::support::{START_TIME_S, Store, bytes};
 
@@ -113,6 +113,49 @@ fn is_future<T>(result: Result<Result<T, KeyError>>) -> bool {
 
 fn is_busy<T>(result: Result<T>) -> bool {
     matches!(result, Err(Error::Region(RegionError::ServerIsBusy { .. })))
+}
+
+#[test]
+fn read_at_the_maximum_timestamp_takes_its_time_from_the_tso() {
+    let rig = Rig::new();
+    let ctx = rig.store.context(KEY.as_bytes());
+    let keys = [bytes(KEY)];
+    let get = || {
+        let at = Read::at(TimeStamp::MAX);
+        let read = rig
+            .store
+            .storage
+            .txn_read(&ctx, ReadTarget::Keys(&keys), &at, |at, data, _| at.get(data, &keys[0]));
+        rig.store.release_and_wait(read).map(Result::unwrap)
+    };
+    let put = |deadline: Option<Deadline>, max_commit_ts| Prewrite {
+        mutations: vec![Mutation { key: bytes(KEY), deadline, ..Mutation::default() }],
+        primary: bytes(KEY),
+        start_ts: rig.tso.allocate(),
+        max_commit_ts,
+        try_one_pc: true,
+        ..Prewrite::default()
+    };
+
+    // Only a deadline needs the TSO.
+    let deadline = Deadline::from_wire(rig.ahead(100, 0).0).unwrap();
+    for deadline in [None, Some(deadline)] {
+        rig.write(put(deadline, TimeStamp::ZERO)).unwrap().unwrap();
+        let fetches = rig.tso.fetches.load(Relaxed);
+        assert!(get().unwrap().is_some());
+        assert_eq!(rig.tso.fetches.load(Relaxed) - fetches, u64::from(deadline.is_some()));
+    }
+    let renewal = put(None, deadline.last_live_ts());
+
+    rig.advance(100);
+    rig.tso.is_down.store(true, Relaxed);
+    assert!(is_busy(get()));
+    rig.tso.is_down.store(false, Relaxed);
+    assert_eq!(get().unwrap(), None);
+
+    let response = rig.write(renewal).unwrap().unwrap();
+    assert_eq!(response.errors, []);
+    assert_eq!(response.one_pc_commit_ts, TimeStamp::ZERO, "the read has seen the key expired");
 }
 
 #[test]
