@@ -23,7 +23,7 @@ pub(crate) mod txn;
 use std::{
     ops::Deref,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -76,6 +76,8 @@ pub(crate) struct KvService {
     channels: Arc<Channels>,
     guard: Arc<GuardState>,
     fence: Arc<WriteFence>,
+    /// Whether the scheduler has confirmed that the feature level includes deadlines.
+    may_write_deadlines: Arc<AtomicBool>,
     /// The caller's access limits, or `None` if the caller may write every key.
     limits: Option<Limits>,
     /// Whether the requests come from the TinyKV course's service.
@@ -126,6 +128,7 @@ impl KvService {
             channels: Arc::default(),
             guard: Arc::default(),
             fence: Arc::default(),
+            may_write_deadlines: Arc::default(),
             limits: None,
             is_course: false,
         }

@@ -63,7 +63,8 @@ async fn check_requests(configure: fn(&mut Config)) {
     assert_eq!(cold(&server, raw.get(key(50))).await, value(50));
     assert_eq!(cold(&server, raw.batch_get((100..150).map(key))).await, pairs(100..150));
     assert_eq!(cold(&server, raw.scan(range.clone(), 99)).await, pairs(200..220));
-    cold(&server, raw.compare_and_swap(key(500), value(500), value(1), None)).await;
+    let swap = raw.compare_and_swap(key(500), value(500), value(1), None);
+    assert!(cold(&server, swap).await.0);
     assert_eq!(raw.get(key(500)).await.unwrap(), value(1));
 
     let mut txn = client.txn().begin_pessimistic().await.unwrap();

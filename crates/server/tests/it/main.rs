@@ -38,6 +38,7 @@ mod sql;
 mod startup_order;
 mod traffic;
 mod txn;
+mod txn_deadlines;
 mod txn_gc;
 mod txn_invalid_keys;
 mod txn_ranges;

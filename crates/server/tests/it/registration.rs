@@ -139,11 +139,12 @@ async fn feature_level_can_be_read_and_raised_over_http() {
     let scheduler = scheduler(|_| {}).await;
     drop(crate::placement::bootstrap_three_stores(&scheduler).await);
     let levels = get(&scheduler, PATH).await;
-    assert_eq!((&levels["level"], &levels["newest"]), (&json!(8), &json!(8)));
+    assert_eq!((&levels["level"], &levels["newest"]), (&json!(8), &json!(9)));
     assert_eq!(levels["stores"][0]["supported_level"], 8);
 
     let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
-    assert_eq!(raise("").await.0, 200, "raising to the current level should succeed");
+    assert_eq!(raise("").await.0, 400, "the stores do not support the newest level");
+    assert_eq!(raise("{\"level\": 8}").await.0, 200, "the cluster already has this level");
     assert_eq!(raise("{\"level\": 1}").await.0, 200);
     assert_eq!(get(&scheduler, PATH).await["level"], 8, "the level should never decrease");
     assert_eq!(raise("{\"level\": 99}").await.0, 400);

@@ -114,6 +114,26 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
 }
 
 #[tokio::test]
+async fn gc_removes_a_key_once_the_safe_point_reaches_its_deadline() {
+    let server = cluster_with(ApiMode::V1, poll_frequently).await;
+    let mut txn = txn_at(&server, b"a").await;
+    let deadline = TimeStamp::compose(5, 0).0;
+    let put = kvrpcpb::Mutation { tinykv_deadline: deadline, ..mutation(Op::Put, "a", "4") };
+    write_fixture(&mut txn).await;
+    assert_eq!(txn.prewrite(40, vec![put]).await, []);
+    assert_eq!(txn.commit(40, 41, &["a"]).await.error, None);
+
+    set_safe_point(&server, deadline - 1).await;
+    wait_for_gc(&mut txn).await;
+    assert_eq!(versions(&mut txn, "a").await, [41]);
+
+    set_safe_point(&server, deadline).await;
+    wait_for_versions(&mut txn, "a", &[]).await;
+    let abort = txn.get(deadline - 1, "a").await.error.unwrap().abort;
+    assert!(abort.starts_with(TOO_OLD) && abort.contains("[TK4115]"), "{abort}");
+}
+
+#[tokio::test]
 async fn store_remembers_safe_point_across_restart() {
     let dir = tempfile::tempdir().unwrap();
     let settings = |config: &mut Config| {

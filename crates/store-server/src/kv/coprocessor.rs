@@ -323,7 +323,7 @@ impl KvService {
             Err(KeyError::Locked(lock)) => {
                 Response { locked: Some(lock_to_proto(*lock).into()), ..Response::default() }
             }
-            Err(error) => failed(error.to_string()),
+            Err(error) => failed(convert_txn::text(&error)),
         })
     }
 }
@@ -585,7 +585,7 @@ impl Source for Rows<'_> {
 
     fn commit_ts(&mut self, key: &[u8]) -> coprocessor::Result<u64> {
         let found = self.read.find(self.snapshot, &self.with_keyspace(key))?;
-        Ok(found.map_or(0, |(commit_ts, _)| commit_ts.0))
+        Ok(found.map_or(0, |version| version.commit_ts.0))
     }
 }
 

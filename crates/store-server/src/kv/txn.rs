@@ -9,6 +9,7 @@
 //! Requests from read-only or prefix-limited callers are first verified by `kv/txn/guard.rs`.
 
 pub(crate) mod convert_txn;
+mod deadlines;
 mod flashback;
 mod found_locks;
 pub(crate) mod guard;
@@ -40,14 +41,14 @@ use rpc::{
 use runtime::{blocking, offload};
 use storage::{ReadTarget, TxnWrite, sample_batch};
 use txn::{
-    FoundKey, KeyError, Lock, Read, ScanOptions,
+    FoundKey, KeyError, Lock, Read, ScanOptions, Version,
     commands::{
         BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup, Command, Commit, LockMode,
         LockedKey, MutationOp, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite,
         ResolveLocks, TtlRule, TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
     },
 };
-use types::{Bytes, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
+use types::{Bytes, Deadline, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
 
 use super::{
     GET_STEPS, KvService, attach_reservation, client_timeout,
@@ -55,7 +56,10 @@ use super::{
     errors::{ErrorResponse, KeyErrorResponse},
     reads::{ReadBudget, offload_if_large},
     txn::{
-        convert_txn::{SharedLockForm, key_error, lock_to_proto, pair},
+        convert_txn::{
+            SharedLockForm, failed_pair, key_error, lock_to_proto, pair, versioned_pair,
+        },
+        deadlines::{deadline_dropped, would_drop_deadlines},
         lock_waits::LockWaiter,
         peers::Failure,
     },
@@ -97,8 +101,12 @@ impl KvService {
         };
 
         let mut response = GetResponse { not_found: found.is_none(), ..GetResponse::default() };
-        if let Some((commit_ts, value)) = found {
+        if let Some(Version { value, commit_ts, deadline }) = found {
+            if deadline.is_some() && would_drop_deadlines(request.context.as_ref()) {
+                return GetResponse::failed(&deadline_dropped());
+            }
             response.value = value;
+            response.tinykv_deadline = Deadline::to_wire(deadline);
             if request.need_commit_ts {
                 response.commit_ts = commit_ts.0;
             }
@@ -114,9 +122,8 @@ impl KvService {
         response
     }
 
-    /// Reads the commit timestamp and the value of a key, and charges the value to the memory
-    /// quota.
-    async fn find_value(&self, request: &GetRequest) -> TxnResult<Option<(TimeStamp, Bytes)>> {
+    /// Reads the version of a key, and charges its value to the memory quota.
+    async fn find_value(&self, request: &GetRequest) -> TxnResult<Option<Version>> {
         let context = context(request.context.as_ref());
         let read = convert_txn::read(request.context.as_ref(), request.version);
         let key = &request.key;
@@ -129,7 +136,7 @@ impl KvService {
             found => found?,
         };
 
-        if let Ok(Some((_, value))) = &mut found {
+        if let Ok(Some(Version { value, .. })) = &mut found {
             let Some(charged) = self.charge_memory(std::mem::take(value)) else {
                 return self.find_value_waiting(request).await;
             };
@@ -140,10 +147,7 @@ impl KvService {
     }
 
     /// Reads a value again, and waits for the disk or the memory quota.
-    async fn find_value_waiting(
-        &self,
-        request: &GetRequest,
-    ) -> TxnResult<Option<(TimeStamp, Bytes)>> {
+    async fn find_value_waiting(&self, request: &GetRequest) -> TxnResult<Option<Version>> {
         let key = request.key.clone();
         let target = ReadTarget::Keys(std::slice::from_ref(&request.key));
         let result = self.read_as_of(
@@ -154,7 +158,7 @@ impl KvService {
         );
         let (mut found, reservation) = self.await_split_reports(pin!(result)).await?;
 
-        if let Ok(Some((_, value))) = &mut found {
+        if let Ok(Some(Version { value, .. })) = &mut found {
             *value = reservation.resize_and_attach(std::mem::take(value));
         }
         Ok(found)
@@ -170,6 +174,7 @@ impl KvService {
         let keys_to_read = Arc::clone(&keys);
         let region_id = region_of(request.context.as_ref());
         let wants_details = wants_details(request.context.as_ref());
+        let drops_deadlines = would_drop_deadlines(request.context.as_ref());
         let result = self.read_as_of(
             request.context,
             request.version,
@@ -182,15 +187,15 @@ impl KvService {
             Err(error) => return BatchGetResponse::failed(&error),
         };
 
-        let pair_of = |(key, found): FoundKey| {
-            let commit_ts = match &found {
-                Ok((found_ts, _)) if request.need_commit_ts => found_ts.0,
-                Ok(_) | Err(_) => 0,
-            };
-            let pair = pair(key, found.map(|(_, value)| value));
-            proto::kvrpcpb::KvPair { commit_ts, ..pair }
+        let pair_of = |(key, found): FoundKey| match found {
+            Ok(version) if request.need_commit_ts => versioned_pair(version.into_pair(key)),
+            Ok(version) => pair(version.into_pair(key)),
+            Err(error) => failed_pair(key, error),
         };
         let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
+        if drops_deadlines && has_deadline(&pairs) {
+            return BatchGetResponse::failed(&deadline_dropped());
+        }
 
         let served = Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
         let exec_details_v2 =
@@ -202,7 +207,11 @@ impl KvService {
         BatchGetResponse { pairs, exec_details_v2, ..BatchGetResponse::default() }
     }
 
-    pub(crate) async fn kv_scan(&self, request: ScanRequest) -> ScanResponse {
+    pub(crate) async fn kv_scan(&self, mut request: ScanRequest) -> ScanResponse {
+        if request.tinykv_needs_commit_ts {
+            clear_committed_locks(&mut request.context);
+        }
+
         // In a reverse scan, `start_key` is the upper bound.
         let range = if request.reverse {
             KeyRange { start: request.end_key, end: request.start_key }
@@ -219,6 +228,7 @@ impl KvService {
         let target = ReadTarget::Range(&range);
         let range_to_read = range.clone();
         let may_end_early = request.tinykv_may_end_early;
+        let is_count = request.tinykv_may_count && options.key_only && options.sample_step <= 1;
         let page_time = self.page_time(request.context.as_ref());
         let clock = self.reads().clock().clone();
         let read =
@@ -226,9 +236,13 @@ impl KvService {
                 let range = range_to_read.intersect(&storage::user_range(region));
                 let page_end = clock.monotonic() + page_time;
                 let is_page_due = || clock.monotonic() > page_end;
+                if is_count {
+                    return read.count(snapshot, &range, &options, Some(&is_page_due));
+                }
                 read.scan_page(snapshot, &range, &options, may_end_early.then_some(&is_page_due))
             };
         let region_id = region_of(request.context.as_ref());
+        let drops_deadlines = would_drop_deadlines(request.context.as_ref());
         let scanned = self.read_as_of(request.context, request.version, target, read);
         let (page, reservation) = match self.await_split_reports(pin!(scanned)).await {
             Ok((Ok(page), reservation)) => (page, reservation),
@@ -237,12 +251,17 @@ impl KvService {
         };
 
         let found = page.found.into_iter().map(|found| match found {
-            Ok(found) => pair(found.key, Ok(found.value)),
-            Err(error) => pair(convert_txn::key_of(&error), Err(error)),
+            Ok(found) if request.tinykv_needs_commit_ts => versioned_pair(found),
+            Ok(found) => pair(found),
+            Err(error) => failed_pair(convert_txn::key_of(&error), error),
         });
         let mut pairs: Vec<_> = found.collect();
+        if drops_deadlines && has_deadline(&pairs) {
+            return ScanResponse::failed(&deadline_dropped());
+        }
 
-        let served = Served { query: Query::Scan, keys: pairs.len(), bytes: size_of_pairs(&pairs) };
+        let keys = pairs.len() + page.count as usize;
+        let served = Served { query: Query::Scan, keys, bytes: size_of_pairs(&pairs) };
         self.storage().count_txn_read(region_id, served, |_| {
             let first = &pairs.first()?.key;
             let last = &pairs.last()?.key;
@@ -250,12 +269,18 @@ impl KvService {
         });
 
         attach_reservation(&mut pairs, reservation);
-        let tinykv_resume_key = page.resume_key.unwrap_or_default();
-        ScanResponse { pairs, tinykv_resume_key, ..ScanResponse::default() }
+        ScanResponse {
+            pairs,
+            tinykv_resume_key: page.resume_key.unwrap_or_default(),
+            tinykv_count: page.count,
+            tinykv_count_deadline: Deadline::to_wire(page.count_deadline),
+            ..ScanResponse::default()
+        }
     }
 
     /// Runs `read` at the timestamp `version`. A short read runs inline, and a long read runs in
     /// the read pool. `read` may be called several times, and must start from scratch each time.
+    /// A read at `TimeStamp::MAX` that finds a deadline runs again at a current timestamp.
     ///
     /// Returns the result and its memory reservation. The inner error is a key error, such as a
     /// lock.
@@ -281,8 +306,9 @@ impl KvService {
         let span = target.span();
 
         let mut use_read_index = false;
+        let mut now = None;
         loop {
-            let read_options = convert_txn::read((*context).as_ref(), version);
+            let read_options = read_at((*context).as_ref(), version, now);
             let view = match self.storage().txn_view(&route, target, &read_options).await? {
                 Ok(view) => view,
                 Err(error) => return Ok((Err(error), self.reads().memory().empty_reservation())),
@@ -298,7 +324,7 @@ impl KvService {
             let read = Arc::clone(&read);
             let storage = self.storage().clone();
             let attempt = move |budget: &ReadBudget<'_>| {
-                let read_options = convert_txn::read((*context).as_ref(), version);
+                let read_options = read_at((*context).as_ref(), version, now);
                 let view = match retained_view.take() {
                     Some(view) => view,
                     None => match storage.txn_view_again(&route, span, read_options.version)? {
@@ -317,6 +343,9 @@ impl KvService {
 
             match self.reads().run(steps, timeout, attempt).await {
                 Err(storage::Error::LeaseExpired) if !keep_view => use_read_index = true,
+                Err(storage::Error::NeedsTimestamp) if now.is_none() => {
+                    now = Some(Box::pin(self.storage().current_ts()).await?);
+                }
                 result => return result,
             }
         }
@@ -355,6 +384,9 @@ impl KvService {
         let locked = command.mutations.iter().filter(|it| it.op != MutationOp::CheckNotExists);
         let secondaries = if command.use_async_commit { &command.secondaries[..] } else { &[] };
         self.check_resolvable(locked.map(|it| &it.key), &command.primary, secondaries)?;
+        if command.mutations.iter().any(|mutation| mutation.deadline.is_some()) {
+            self.check_deadlines_enabled().await?;
+        }
 
         let Some(limits) = self.limits() else { return Ok(()) };
         Box::pin(self.admit_locks(limits, context, command.start_ts, command.keys())).await
@@ -567,6 +599,13 @@ impl KvService {
         mut request: PessimisticLockRequest,
     ) -> PessimisticLockResponse {
         let context = context(request.context.as_ref());
+        if let Some(reason) =
+            request.mutations.iter().find_map(|it| convert_txn::deadline(it).err())
+        {
+            return PessimisticLockResponse::from_key_error(KeyError::InvalidRequest(reason));
+        }
+
+        let knows_deadlines = request.context.as_ref().is_some_and(|it| it.tinykv_knows_deadlines);
         let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
         let with_values = request.return_values;
         let with_existence = request.check_existence;
@@ -601,9 +640,15 @@ impl KvService {
                     response.results = result.results.into_iter().map(force_lock_result).collect();
                     return;
                 }
+                let with_versions =
+                    knows_deadlines || result.results.iter().any(|it| it.deadline.is_some());
                 for locked in result.results {
                     if with_values || with_existence {
                         response.not_founds.push(!locked.exists);
+                        if with_versions {
+                            response.tinykv_commit_timestamps.push(locked.commit_ts.0);
+                            response.tinykv_deadlines.push(Deadline::to_wire(locked.deadline));
+                        }
                     }
                     if with_values {
                         response.values.push(locked.value.unwrap_or_default());
@@ -800,6 +845,16 @@ pub(super) fn region_of(context: Option<&Context>) -> RegionId {
     RegionId(context.map_or(0, |context| context.region_id))
 }
 
+/// Returns the options of a read at `version`, or of its repetition at `now`.
+fn read_at(context: Option<&Context>, version: u64, now: Option<TimeStamp>) -> Read<'_> {
+    let read = convert_txn::read(context, version);
+    now.map_or(read, |now| read.repeated_at(now))
+}
+
+fn has_deadline(pairs: &[proto::kvrpcpb::KvPair]) -> bool {
+    pairs.iter().any(|pair| pair.tinykv_deadline != 0)
+}
+
 /// Returns the number of locks to resolve in the batch that follows `batch`.
 fn next_batch_size(batch: &[(Bytes, Lock)]) -> usize {
     let is_pipelined = batch.iter().any(|(_, lock)| lock.is_pipelined());
@@ -922,6 +977,8 @@ fn force_lock_result(locked: LockedKey) -> PessimisticLockKeyResult {
         value: locked.value.unwrap_or_default(),
         existence: locked.exists,
         locked_with_conflict_ts: locked.locked_with_conflict_ts.0,
+        tinykv_commit_ts: locked.commit_ts.0,
+        tinykv_deadline: Deadline::to_wire(locked.deadline),
         ..PessimisticLockKeyResult::default()
     }
 }

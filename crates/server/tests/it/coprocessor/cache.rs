@@ -115,6 +115,24 @@ async fn response_that_has_passed_newer_data_is_not_cacheable() {
 }
 
 #[tokio::test]
+async fn response_with_a_row_that_will_expire_is_not_cacheable() {
+    let mut table = Table::with(0..3, |_| {}).await;
+    let deadline = TimeStamp::compose(5, 0).0;
+    let put = wire::put(row(1), vec![128, 0, 0, 0, 0, 0].into());
+    let put = Mutation { tinykv_deadline: deadline, ..put };
+    assert_eq!(table.txn.prewrite(20, vec![put]).await, []);
+    table.commit(20, 21, 1..2).await;
+
+    for ranges in [vec![rows(0, 3)], vec![rows(0, 1), rows(1, 2), rows(2, 3)]] {
+        for (ts, expected) in [(30, &[0, 1, 2][..]), (deadline, &[0, 2]), (u64::MAX, &[0, 2])] {
+            let response = table.send(Request { ranges: ranges.clone(), ..table.scan(ts) }).await;
+            assert_eq!(handles(&response), expected);
+            assert_eq!(response.can_be_cached, ts >= deadline);
+        }
+    }
+}
+
+#[tokio::test]
 async fn only_repeatable_plans_are_cacheable() {
     const DATETIME: i32 = 12;
     const VARCHAR: i32 = 15;

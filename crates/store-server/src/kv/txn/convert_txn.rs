@@ -2,11 +2,13 @@
 //! errors.
 
 use proto::{deadlock, kvrpcpb};
+use rpc::convert::with_remedy;
 use txn::{
-    Assertion, ConflictReason, Isolation, KeyError, Lock, LockInfo, LockKind, Read, WaitFor,
+    Assertion, ConflictReason, Isolation, KeyError, KvPair, Lock, LockInfo, LockKind, Read,
+    WaitFor,
     commands::{AssertionLevel, Mutation, MutationOp, PessimisticAction},
 };
-use types::{Bytes, TimeStamp};
+use types::{Bytes, Code, Deadline, TimeStamp};
 
 /// Returns the read options for a request that reads at `version`.
 pub(crate) fn read(context: Option<&kvrpcpb::Context>, version: u64) -> Read<'_> {
@@ -29,7 +31,7 @@ pub(crate) fn read(context: Option<&kvrpcpb::Context>, version: u64) -> Read<'_>
 /// Converts a prewrite mutation from protobuf.
 ///
 /// # Errors
-/// Returns an error if the mutation's operation is not valid in a prewrite.
+/// Returns an error if the mutation's operation or deadline is not valid in a prewrite.
 pub(crate) fn mutation(
     mutation: kvrpcpb::Mutation,
     action: kvrpcpb::prewrite_request::PessimisticAction,
@@ -50,7 +52,24 @@ pub(crate) fn mutation(
         Wire::DoPessimisticCheck => PessimisticAction::DoPessimisticCheck,
         Wire::DoConstraintCheck => PessimisticAction::DoConstraintCheck,
     };
-    Ok(Mutation { op, key: mutation.key, value: mutation.value, assertion, pessimistic })
+    let deadline = deadline(&mutation)?;
+    Ok(Mutation { op, key: mutation.key, value: mutation.value, deadline, assertion, pessimistic })
+}
+
+/// Returns the deadline of a mutation.
+///
+/// # Errors
+/// Returns an error if the operation writes no value, or if the number is not a deadline.
+pub(crate) fn deadline(mutation: &kvrpcpb::Mutation) -> Result<Option<Deadline>, String> {
+    let number = mutation.tinykv_deadline;
+    let deadline = Deadline::from_wire(number);
+    let problem = match mutation.op() {
+        _ if number == 0 => return Ok(None),
+        _ if Deadline::to_wire(deadline) != number => "its logical part must be 0",
+        kvrpcpb::Op::Put | kvrpcpb::Op::Insert => return Ok(deadline),
+        _ => "only a Put or an Insert can have a deadline",
+    };
+    Err(format!("invalid deadline {number}: {problem}"))
 }
 
 pub(crate) fn assertion(assertion: kvrpcpb::Assertion) -> Assertion {
@@ -150,9 +169,16 @@ pub(crate) fn lock_kind(kind: LockKind) -> kvrpcpb::Op {
 }
 
 /// Formats a key error as a message. The message includes TiKV's name for the error, because
-/// applications match on these names to decide whether to retry the transaction.
-fn text(error: &KeyError) -> String {
+/// applications match on these names to decide whether to retry the transaction. An error that no
+/// retry can fix has its code instead.
+pub(crate) fn text(error: &KeyError) -> String {
     let tikv_name = match error {
+        KeyError::BelowSafePoint { .. } => {
+            return with_remedy(&error.to_string(), Code::BelowSafePoint);
+        }
+        KeyError::InTheFuture { .. } | KeyError::InvalidRequest(_) => {
+            return with_remedy(&error.to_string(), Code::InvalidRequest);
+        }
         KeyError::WriteConflict { .. } => "write conflict",
         KeyError::TxnLockNotFound { .. } => "TxnLockNotFound",
         KeyError::PessimisticLockNotFound { .. } => "PessimisticLockNotFound",
@@ -280,16 +306,24 @@ pub(crate) fn wait_from_proto(entry: deadlock::WaitForEntry) -> WaitFor {
     }
 }
 
-/// Builds a protobuf pair that holds either the key's value or the error from reading it.
-pub(crate) fn pair(key: Bytes, found: Result<Bytes, KeyError>) -> kvrpcpb::KvPair {
-    match found {
-        Ok(value) => kvrpcpb::KvPair { key, value, ..kvrpcpb::KvPair::default() },
-        Err(error) => kvrpcpb::KvPair {
-            key,
-            error: Some(Box::new(key_error(error))),
-            ..kvrpcpb::KvPair::default()
-        },
+/// Converts a pair to protobuf, without its commit timestamp.
+pub(crate) fn pair(found: KvPair) -> kvrpcpb::KvPair {
+    kvrpcpb::KvPair {
+        key: found.key,
+        value: found.value,
+        tinykv_deadline: Deadline::to_wire(found.deadline),
+        ..kvrpcpb::KvPair::default()
     }
+}
+
+/// Converts a pair to protobuf, with its commit timestamp.
+pub(crate) fn versioned_pair(found: KvPair) -> kvrpcpb::KvPair {
+    kvrpcpb::KvPair { commit_ts: found.commit_ts.0, ..pair(found) }
+}
+
+/// Builds a protobuf pair that holds the error from reading `key`.
+pub(crate) fn failed_pair(key: Bytes, error: KeyError) -> kvrpcpb::KvPair {
+    kvrpcpb::KvPair { key, error: Some(Box::new(key_error(error))), ..kvrpcpb::KvPair::default() }
 }
 
 /// Returns the key that an error refers to, or an empty key if the error has no key. Scan responses

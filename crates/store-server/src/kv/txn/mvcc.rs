@@ -10,7 +10,7 @@ use proto::kvrpcpb::{
 };
 use rpc::convert::context;
 use txn::{LastChange, Lock, Write, WriteKind, mvcc};
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, Deadline, KeyRange, TimeStamp};
 
 use super::{
     convert_txn::{SharedLockForm, lock_kind},
@@ -140,6 +140,7 @@ fn lock_info(lock: Lock) -> MvccLock {
         txn_size: lock.txn_size,
         use_async_commit: lock.use_async_commit,
         secondaries: lock.secondaries,
+        tinykv_deadline: Deadline::to_wire(lock.deadline),
         rollback_ts: lock.rollback_ts.into_iter().map(|ts| ts.0).collect(),
         last_change_ts,
         versions_to_last_change,
@@ -160,6 +161,7 @@ fn write_info((commit_ts, write): (TimeStamp, Write)) -> MvccWrite {
         start_ts: write.start_ts.0,
         commit_ts: commit_ts.0,
         short_value: write.short_value.unwrap_or_default(),
+        tinykv_deadline: Deadline::to_wire(write.deadline),
         has_overlapped_rollback: write.has_overlapped_rollback,
         // GC removes the same versions on all replicas, so no GC fence is needed.
         has_gc_fence: false,

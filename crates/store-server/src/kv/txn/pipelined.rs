@@ -65,8 +65,7 @@ impl KvService {
             Err(error) => return BufferBatchGetResponse::failed(&error),
         };
 
-        let pair = |found: txn::KvPair| convert_txn::pair(found.key, Ok(found.value));
-        let mut pairs: Vec<_> = found.into_iter().map(pair).collect();
+        let mut pairs: Vec<_> = found.into_iter().map(convert_txn::pair).collect();
         attach_reservation(&mut pairs, reservation);
         BufferBatchGetResponse { pairs, ..BufferBatchGetResponse::default() }
     }

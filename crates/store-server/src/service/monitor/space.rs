@@ -6,7 +6,7 @@ use proto::internal::{MeasureSpaceRequest, PrefixSpace, SpaceCursor, SpacePage};
 use storage::space::{Cursor, Query, Space};
 use store_control::admission::Kind;
 use tonic::Status;
-use types::{ApiMode, TimeStamp};
+use types::{ApiMode, KeyMode, TimeStamp};
 
 use super::{LONG_READ_STEPS, unavailable};
 use crate::kv::{KvService, admission::WORK, reads::ReadBudget};
@@ -28,7 +28,11 @@ pub(super) async fn measure(
 
     let SpaceCursor { key, newest_ts } = request.cursor.unwrap_or_default();
     let cursor = Cursor { key, newest_ts: newest_ts.map(TimeStamp) };
-    let query = Query { api, key_mode, prefix: request.prefix, cursor };
+    let now_ts = match key_mode {
+        Some(KeyMode::Raw) => TimeStamp::ZERO,
+        Some(KeyMode::Txn) | None => storage.current_ts().await.map_err(unavailable)?,
+    };
+    let query = Query { api, key_mode, prefix: request.prefix, cursor, now_ts };
 
     // A replica that leads both before and after the snapshot has all its data in the snapshot.
     let start = query.range().start;
