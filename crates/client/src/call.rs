@@ -646,6 +646,7 @@ fn is_new_work(request: &Request) -> bool {
         Command::Get { .. }
             | Command::BatchGet { .. }
             | Command::Scan { .. }
+            | Command::Count { .. }
             | Command::Prewrite(_)
             | Command::Lock(_)
     )

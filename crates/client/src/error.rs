@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use types::{Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, key::display};
+use types::{Bytes, Code, Deadline, ErrorClass, RegionError, StoreId, TimeStamp, key::display};
 
 /// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -25,8 +25,8 @@ pub enum Kind {
     Refused,
     /// A write may or may not have taken effect.
     Undetermined,
-    /// The transaction conflicted with another transaction and has been aborted. Retrying in a new
-    /// transaction may succeed.
+    /// The transaction conflicted with another transaction or with the expiry of a key, and has been
+    /// aborted. Retrying in a new transaction may succeed.
     Conflict,
     /// A protocol violation, caused by a bug in the client or the server.
     Bug,
@@ -151,10 +151,12 @@ pub enum Error {
         /// The reason for the rollback.
         reason: String,
     },
-    /// The transaction was rolled back instead of waiting for the lock of a newer transaction.
+    /// The transaction was rolled back instead of waiting for the lock of a newer transaction. After
+    /// an `add`, a commit does not wait for the lock of an older pessimistic transaction either.
     #[error(
-        "transaction {start_ts} was rolled back: key {} is locked by newer transaction {lock_ts}",
-        display(key)
+        "transaction {start_ts} was rolled back: key {} is locked by {} transaction {lock_ts}",
+        display(key),
+        if lock_ts > start_ts { "newer" } else { "pessimistic" }
     )]
     LockedByNewer {
         /// The start timestamp of the transaction that was rolled back.
@@ -163,6 +165,20 @@ pub enum Error {
         lock_ts: TimeStamp,
         /// The locked key.
         key: Bytes,
+    },
+    /// A key that the transaction has read, or has written with a TTL, expired before the commit.
+    #[error(
+        "transaction {start_ts} cannot commit: key {}, or a key in a counted range that starts \
+         there, expired at {deadline}",
+        display(key)
+    )]
+    DeadlinePassed {
+        /// The start timestamp of the transaction that failed.
+        start_ts: TimeStamp,
+        /// The key that has expired, or the start of the counted range that contained it.
+        key: Bytes,
+        /// The key's deadline.
+        deadline: Deadline,
     },
     /// The key is locked by a transaction that is still in progress.
     #[error("key {} is locked by transaction {lock_ts}", display(key))]
@@ -224,6 +240,7 @@ impl Error {
             Error::Deadlock { .. } => Code::Deadlock,
             Error::Aborted { .. } => Code::TxnAborted,
             Error::LockedByNewer { .. } => Code::LockedByNewer,
+            Error::DeadlinePassed { .. } => Code::DeadlinePassed,
             Error::Locked { .. } => Code::KeyLocked,
             Error::BadAnswer { .. } => Code::Bug,
         }
@@ -241,7 +258,8 @@ impl Error {
             Error::WriteConflict { .. }
             | Error::Deadlock { .. }
             | Error::Aborted { .. }
-            | Error::LockedByNewer { .. } => Kind::Conflict,
+            | Error::LockedByNewer { .. }
+            | Error::DeadlinePassed { .. } => Kind::Conflict,
             Error::KeyExists { .. } => Kind::Refused,
             Error::Region(error) => match error.class() {
                 ErrorClass::Undetermined => Kind::Undetermined,
@@ -268,6 +286,31 @@ impl Error {
     /// Returns whether the operation is safe to retry and may then succeed.
     pub fn is_retryable(&self) -> bool {
         self.kind() == Kind::Unavailable
+    }
+
+    /// Returns whether the transaction has failed, and may succeed if it runs again.
+    pub fn is_conflict(&self) -> bool {
+        self.kind() == Kind::Conflict
+    }
+
+    /// Returns whether the write may or may not have taken effect.
+    pub fn is_undetermined(&self) -> bool {
+        self.kind() == Kind::Undetermined
+    }
+
+    /// Returns the key that has caused a conflict, exists already or is locked. For a conflict in a
+    /// scanned or counted range, returns the start of that range.
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Error::WriteConflict { key, .. }
+            | Error::KeyExists { key }
+            | Error::Deadlock { key, .. }
+            | Error::LockedByNewer { key, .. }
+            | Error::DeadlinePassed { key, .. }
+            | Error::Locked { key, .. } => Some(key),
+            Error::Timeout { cause, .. } => cause.as_ref()?.key(),
+            _ => None,
+        }
     }
 
     /// Returns an explanation that is more specific than the one in the error catalogue, or `None`

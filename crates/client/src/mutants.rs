@@ -35,3 +35,9 @@ pub const SERIALIZABLE_MUTANTS: &[(&str, &str)] = &[
     ("serializable_skips_empty_reads", "a key appears after the transaction has found it absent"),
     ("serializable_trusts_late_locks", "a key changes between its read and its pessimistic lock"),
 ];
+
+/// The mutants of expiry. They need a run in which keys have deadlines.
+pub const EXPIRY_MUTANTS: &[(&str, &str)] = &[
+    ("client_commits_after_deadline", "a transaction commits after a key that it read has expired"),
+    ("feed_omits_expiry", "a feed that reads the log delivers no deletion at a key's deadline"),
+];

@@ -19,7 +19,7 @@ use crate::{
     Error, KeyLayout, Result,
     request::{Checksum, Direction, Pair, Request, Response},
     txn::{
-        command::{Reply, TxnResponse},
+        command::{Command, Count, Reply, TxnResponse},
         plan,
     },
 };
@@ -281,6 +281,10 @@ impl Merge {
             | Request::Delete { .. }
             | Request::BatchDelete { .. }
             | Request::DeleteRange { .. } => Merge::Done,
+            // A count of an empty range sends no request.
+            Request::Txn(Command::Count { .. }) => {
+                Merge::Txn(Some(TxnResponse::ok(Reply::Counted(Count::default()))))
+            }
             Request::Txn(_) => Merge::Txn(None),
         }
     }
@@ -326,7 +330,7 @@ impl Merge {
                     (remaining_range, remaining_limit, *direction),
                     range,
                     *limit,
-                    &pairs,
+                    &pairs.iter().map(|pair| &pair.key).collect::<Vec<_>>(),
                 )?;
                 let next = has_more.then_some(next);
 
@@ -405,7 +409,7 @@ fn after_range(request: &Request, completed: &KeyRange) -> Option<Request> {
     Some(next)
 }
 
-/// Validates `pairs`, the response to a scan of the range `sent` with the limit `page_size`.
+/// Validates `keys`, the response to a scan of the range `sent` with the limit `page_size`.
 ///
 /// # Errors
 /// Returns an error if there are more than `page_size` pairs, or if keys are out of range or out of
@@ -414,15 +418,15 @@ pub(crate) fn check_page(
     sent: &KeyRange,
     page_size: usize,
     direction: Direction,
-    pairs: &[Pair],
+    keys: &[&Bytes],
 ) -> Result<(), String> {
-    let in_order = |pair: &[Pair]| match direction {
-        Direction::Forward => pair[0].key < pair[1].key,
-        Direction::Reverse => pair[0].key > pair[1].key,
+    let in_order = |a: &&Bytes, b: &&Bytes| match direction {
+        Direction::Forward => a < b,
+        Direction::Reverse => a > b,
     };
-    if pairs.len() <= page_size
-        && pairs.windows(2).all(in_order)
-        && pairs.iter().all(|pair| sent.contains(&pair.key))
+    if keys.len() <= page_size
+        && keys.is_sorted_by(in_order)
+        && keys.iter().all(|key| sent.contains(key))
     {
         Ok(())
     } else {
@@ -430,7 +434,7 @@ pub(crate) fn check_page(
     }
 }
 
-/// Advances a scan's remaining range and limit past one page. `pairs` is the response to a scan of
+/// Advances a scan's remaining range and limit past one page. `keys` is the response to a scan of
 /// the range `sent` with the limit `page_size`. Returns false if the scan is complete.
 ///
 /// # Errors
@@ -439,21 +443,21 @@ pub(crate) fn after_page(
     (range, limit, direction): (&mut KeyRange, &mut usize, Direction),
     sent: &KeyRange,
     page_size: usize,
-    pairs: &[Pair],
+    keys: &[&Bytes],
 ) -> Result<bool, String> {
-    check_page(sent, page_size, direction, pairs)?;
-    *limit -= pairs.len();
+    check_page(sent, page_size, direction, keys)?;
+    *limit -= keys.len();
     if *limit == 0 {
         return Ok(false);
     }
 
     // Stores never truncate a response, so a short page means that the region is exhausted.
-    match (direction, pairs.last().filter(|_| pairs.len() == page_size)) {
-        (Direction::Forward, Some(last)) => range.start = successor(&last.key),
+    match (direction, keys.last().copied().filter(|_| keys.len() == page_size)) {
+        (Direction::Forward, Some(last)) => range.start = successor(last),
         // The reverse scan has reached the start key of the range. Stop here. The next request
         // would use this key as its end key, and an empty end key would mean an unbounded range.
-        (Direction::Reverse, Some(last)) if last.key == range.start => return Ok(false),
-        (Direction::Reverse, Some(last)) => range.end = last.key.clone(),
+        (Direction::Reverse, Some(last)) if *last == range.start => return Ok(false),
+        (Direction::Reverse, Some(last)) => range.end = last.clone(),
         (Direction::Forward, None) if sent.end == range.end => return Ok(false),
         (Direction::Forward, None) => range.start = sent.end.clone(),
         (Direction::Reverse, None) if sent.start == range.start => return Ok(false),

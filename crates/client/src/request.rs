@@ -6,7 +6,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use types::{Bytes, Cf, Code, KeyRange, Region, RegionError, RequestContext, StoreId};
+use types::{
+    Bytes, Cf, Code, Deadline, KeyRange, Region, RegionError, RequestContext, StoreId, TimeStamp,
+};
 
 use crate::{
     Error,
@@ -23,10 +25,48 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Creates a key-value pair.
-    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Pair {
-        Pair { key: key.into(), value: value.into() }
+    /// Creates a pair from copies of `key` and `value`.
+    pub fn new(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Pair {
+        Pair { key: copy(key), value: copy(value) }
     }
+}
+
+/// A key-value pair with its version and its deadline.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VersionedPair {
+    /// The key.
+    pub key: Bytes,
+    /// The value. Empty in key-only scans.
+    pub value: Bytes,
+    /// The commit timestamp of the value. It is zero for a transaction's own uncommitted writes, for
+    /// raw keys, and if the store does not report it, as in a scan on TiKV.
+    pub version: TimeStamp,
+    /// When the key expires, or `None` if it never does. For an uncommitted write with a TTL, this
+    /// is an estimate. For a raw key, it is always `None`.
+    pub deadline: Option<Deadline>,
+}
+
+impl VersionedPair {
+    pub(crate) fn size(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+impl From<VersionedPair> for Pair {
+    fn from(pair: VersionedPair) -> Pair {
+        Pair { key: pair.key, value: pair.value }
+    }
+}
+
+impl From<Pair> for VersionedPair {
+    fn from(pair: Pair) -> VersionedPair {
+        VersionedPair { key: pair.key, value: pair.value, ..VersionedPair::default() }
+    }
+}
+
+/// Copies a key or a value that the application may have borrowed.
+pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
 }
 
 /// A raw key-value pair with an optional expiry time.
@@ -222,6 +262,17 @@ pub enum TimeToLive {
     Forever,
     /// The key expires in this many seconds, rounded up.
     Seconds(u64),
+}
+
+impl TimeToLive {
+    /// Returns the remaining time of the result of a transactional read at `ts`.
+    pub fn of(pair: Option<&VersionedPair>, ts: TimeStamp) -> TimeToLive {
+        match pair.map(|pair| pair.deadline) {
+            None => TimeToLive::NotFound,
+            Some(None) => TimeToLive::Forever,
+            Some(Some(deadline)) => TimeToLive::Seconds(ttl_secs(Some(deadline.remaining(ts)))),
+        }
+    }
 }
 
 /// A checksum of a set of key-value pairs. The checksum does not depend on how the pairs are

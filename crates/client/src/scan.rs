@@ -4,20 +4,20 @@
 //! and each write is merged once.
 #![cfg_attr(not(feature = "driver"), allow(dead_code, reason = "only the driver reads in pages"))]
 
-use std::{collections::VecDeque, ops::Bound};
+use std::collections::VecDeque;
 
 use types::{Bytes, KeyRange, key::successor, limits};
 
 use crate::{
-    Direction, Pair,
-    txn::transaction::{Buffer, Entry},
+    Direction, VersionedPair,
+    txn::buffer::{Buffer, Entry, writes_in},
 };
 
-/// The first read is small, because many loops end after a few pairs.
+/// The first read of a scan without a limit is small, because many loops end after a few pairs.
 const FIRST_READ_PAIRS: usize = 16;
 
 /// The size at which a page ends, and that a read aims for.
-const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// The parameters of a scan in pages.
 #[derive(Clone, Debug)]
@@ -66,7 +66,7 @@ pub(crate) struct Cursor {
     rest: ScanOptions,
     writes: Buffer,
     /// The stored pairs at the start of the remaining range.
-    stored: VecDeque<Pair>,
+    stored: VecDeque<VersionedPair>,
     /// Whether no stored pair follows `stored`.
     has_read_all: bool,
     /// The maximum number of pairs in the next read.
@@ -76,9 +76,10 @@ pub(crate) struct Cursor {
 impl Cursor {
     pub(crate) fn new(mut options: ScanOptions, writes: Buffer) -> Cursor {
         options.page_pairs = options.page_pairs.max(1);
-        let read_pairs = match options.page_pairs {
-            usize::MAX => usize::MAX,
-            pairs => pairs.min(FIRST_READ_PAIRS),
+        let read_pairs = match (options.page_pairs, options.limit) {
+            (usize::MAX, _) => usize::MAX,
+            (pairs, usize::MAX) => pairs.min(FIRST_READ_PAIRS),
+            (pairs, _) => pairs.min(limits::CLIENT_SCAN_PAGE),
         };
         Cursor { rest: options, writes, stored: VecDeque::new(), has_read_all: false, read_pairs }
     }
@@ -100,8 +101,8 @@ impl Cursor {
     }
 
     /// Accepts the result of a read of up to `limit` pairs.
-    pub(crate) fn on_read(&mut self, limit: usize, pairs: Vec<Pair>) {
-        let largest = pairs.iter().map(size_of_pair).fold(1, usize::max);
+    pub(crate) fn on_read(&mut self, limit: usize, pairs: Vec<VersionedPair>) {
+        let largest = pairs.iter().map(VersionedPair::size).fold(1, usize::max);
         let grown = self.read_pairs.saturating_mul(4);
         self.read_pairs = grown.min(PAGE_BYTES / largest).clamp(1, self.rest.page_pairs);
 
@@ -114,39 +115,47 @@ impl Cursor {
         self.read_pairs = (limit / 8).max(1);
     }
 
-    /// Returns the next pairs, or `None` if none is known without a read.
-    pub(crate) fn take_page(&mut self) -> Option<Vec<Pair>> {
+    /// Drops the pairs that were read ahead, so that the next read covers them again.
+    pub(crate) fn forget_read_ahead(&mut self) {
+        self.has_read_all &= self.stored.is_empty();
+        self.stored.clear();
+    }
+
+    /// Returns up to `pairs_max` next pairs, or `None` if none is known without a read.
+    pub(crate) fn take_page(&mut self, pairs_max: usize) -> Option<Vec<VersionedPair>> {
         let ScanOptions { limit, direction, keys_only, page_pairs, .. } = self.rest;
         let mut writes = writes_in(&self.writes, &self.rest.range, direction).peekable();
         let mut page = Vec::new();
         let mut bytes = 0;
         let mut last_key = None;
 
-        while page.len() < limit.min(page_pairs) && bytes < PAGE_BYTES {
+        while page.len() < limit.min(page_pairs).min(pairs_max) && bytes < PAGE_BYTES {
             let write = writes.next_if(|(key, _)| match (self.stored.front(), direction) {
                 (Some(stored), Direction::Forward) => **key <= stored.key,
                 (Some(stored), Direction::Reverse) => **key >= stored.key,
                 (None, _) => self.has_read_all,
             });
 
-            let (key, value) = if let Some((key, entry)) = write {
+            let (key, pair) = if let Some((key, entry)) = write {
                 let stored = self.stored.pop_front_if(|stored| stored.key == key);
-                let value = match entry {
-                    Entry::Put(_) | Entry::Insert(_) if keys_only => Some(Bytes::new()),
-                    Entry::Put(value) | Entry::Insert(value) => Some(value.clone()),
+                let pair = match entry {
+                    Entry::Put(value) | Entry::Insert(value) => Some(value.to_pair(key)),
                     Entry::Delete | Entry::CheckNotExists => None,
-                    Entry::Lock => stored.map(|pair| pair.value),
+                    Entry::Lock => stored,
                 };
-                (key.clone(), value)
+                (key.clone(), pair)
             } else if let Some(stored) = self.stored.pop_front() {
-                (stored.key, Some(stored.value))
+                (stored.key.clone(), Some(stored))
             } else {
                 break;
             };
 
-            if let Some(value) = value {
-                bytes += key.len() + value.len();
-                page.push(Pair { key: key.clone(), value });
+            if let Some(mut pair) = pair {
+                if keys_only {
+                    pair.value = Bytes::new();
+                }
+                bytes += pair.size();
+                page.push(pair);
             }
             last_key = Some(key);
         }
@@ -163,35 +172,16 @@ impl Cursor {
     }
 }
 
-pub(crate) fn size_of_pair(pair: &Pair) -> usize {
-    pair.key.len() + pair.value.len()
-}
-
-/// Returns the entries of `buffer` in `range`, in the order of a scan.
-pub(crate) fn writes_in<'a>(
-    buffer: &'a Buffer,
-    range: &KeyRange,
-    direction: Direction,
-) -> impl Iterator<Item = (&'a Bytes, &'a Entry)> + use<'a> {
-    let start = Bound::Included(range.start.clone());
-    let end =
-        if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end.clone()) };
-    let mut entries = (!range.is_empty()).then(|| buffer.range::<Bytes, _>((start, end)));
-
-    std::iter::from_fn(move || match direction {
-        Direction::Forward => entries.as_mut()?.next(),
-        Direction::Reverse => entries.as_mut()?.next_back(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Pair;
 
     #[test]
     fn deleted_keys_are_read_once_and_in_large_pages() {
         let key = |n: u32| Bytes::copy_from_slice(&n.to_be_bytes());
-        let stored: Vec<Pair> = (0..20_000).map(|n| Pair::new(key(n), "v")).collect();
+        let stored: Vec<VersionedPair> =
+            (0..20_000).map(|n| Pair::new(key(n), "v").into()).collect();
         let deleted = (0..19_999).map(|n| (key(n), Entry::Delete)).collect();
         let options = ScanOptions { limit: 1, ..ScanOptions::new(KeyRange::all()) };
         let mut cursor = Cursor::new(options, deleted);
@@ -201,11 +191,20 @@ mod tests {
         while let Some(read) = cursor.next_read() {
             let pairs = stored.iter().filter(|pair| read.range.contains(&pair.key));
             cursor.on_read(read.limit, pairs.take(read.limit).cloned().collect());
-            found.extend(cursor.take_page());
+            found.extend(cursor.take_page(usize::MAX));
             limits.push(read.limit);
         }
 
         assert_eq!(found, [&stored[19_999..]]);
-        assert_eq!((limits.len(), limits.iter().sum()), (23, stored.len()));
+        assert_eq!((limits.len(), limits.iter().sum()), (20, stored.len()));
+    }
+
+    #[test]
+    fn first_read_is_small_only_without_a_limit() {
+        for (limit, first) in [(5, 5), (100, 100), (50_000, 1024), (usize::MAX, 16)] {
+            let options = ScanOptions { limit, ..ScanOptions::new(KeyRange::all()) };
+            let cursor = Cursor::new(options, Buffer::default());
+            assert_eq!(cursor.next_read().unwrap().limit, first);
+        }
     }
 }

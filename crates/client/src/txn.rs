@@ -5,13 +5,15 @@
 //! | `command.rs` | the commands sent to stores, and their responses |
 //! | `plan.rs` | splitting a command by region, for `Call` |
 //! | `transaction.rs` | a transaction's write buffer and locks |
+//! | `buffer.rs` | the entries of that buffer |
 //! | `machine.rs` | the interface shared by the state machines |
-//! | `read.rs` | snapshot reads |
+//! | `read.rs` | snapshot reads and counts |
 //! | `commit.rs` | commits |
+//! | `reads.rs` | what a transaction remembers of its reads, such as their earliest deadline |
 //! | `read_set.rs` | the recorded reads of a serializable transaction |
 //! | `validate.rs` | repeating those reads during the commit |
 //! | `lock.rs` | pessimistic locking |
-//! | `read_keys.rs` | the keys that a pessimistic transaction has read |
+//! | `read_keys.rs` | the read keys, which a pessimistic lock compares |
 //! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
 //! | `expire.rs` | resolving the locks below a GC safe point |
 //! | `unblock.rs` | resolving the locks that block a change feed |
@@ -28,6 +30,7 @@
 //! the locks determines the transaction's status from the primary key, or from all keys for an
 //! async commit.
 
+pub(crate) mod buffer;
 #[doc(hidden)]
 pub mod command;
 #[doc(hidden)]
@@ -45,11 +48,14 @@ pub(crate) mod plan;
 pub mod read;
 mod read_keys;
 mod read_set;
+pub(crate) mod reads;
 mod resolve;
-pub(crate) mod transaction;
+mod transaction;
 mod unblock;
 mod validate;
 
+#[doc(hidden)]
+pub use buffer::Expiry;
 #[doc(inline)]
 pub use command::CommitMode;
 #[doc(hidden)]
@@ -65,11 +71,13 @@ pub use lock::Lock;
 #[doc(hidden)]
 pub use machine::{Input, Machine, Output, Retrying};
 #[doc(hidden)]
-pub use read::Read;
+pub use read::{Counting, Read};
 #[doc(hidden)]
 pub use read_set::ReadSet;
 #[doc(hidden)]
 pub use read_set::digest;
+#[doc(hidden)]
+pub use reads::{CommitBound, Detail};
 #[doc(hidden)]
 pub use transaction::{Locking, Lookup, Transaction};
 #[doc(hidden)]

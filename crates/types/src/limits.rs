@@ -187,6 +187,14 @@ pub const CLIENT_SCAN_PAGE: usize = KIB;
 /// The maximum number of in-flight requests for one client operation, across all regions.
 pub const CLIENT_REQUESTS_MAX: usize = 32;
 
+/// The maximum number of keys in a one-phase commit, within [`CLIENT_BATCH_BYTES_MAX`]. It exceeds
+/// an ordinary batch, because 1PC saves two thirds of the writes. A store takes tens of milliseconds
+/// for that many keys.
+pub const CLIENT_ONE_PHASE_KEYS_MAX: usize = 4 * KIB;
+
+/// The maximum number of a client's `add` calls that may wait for one counter.
+pub const CLIENT_ADDS_WAITING_MAX: usize = 16 * KIB;
+
 /// The maximum number of keys in an async-commit transaction. The primary lock lists all keys, and
 /// resolving an abandoned transaction requires checking each key.
 pub const CLIENT_ASYNC_COMMIT_KEYS_MAX: usize = 256;
@@ -441,7 +449,7 @@ pub const HTTP_SCAN_PAIRS_MAX: usize = 10_000;
 pub const HTTP_SCAN_BYTES: usize = 4 * MIB;
 
 /// The maximum number of values that one scheduler's HTTP API reads from the stores at once. Their
-/// size is not known in advance, and can reach 127 MiB. One scan reads at most half as many.
+/// size is not known in advance, and can reach 127 MiB. A scan or a batch of gets counts as two.
 pub const HTTP_VALUES_IN_FLIGHT_MAX: usize = 16;
 
 /// The maximum number of comparisons in an HTTP transaction, and of operations in each branch. The
@@ -451,6 +459,13 @@ pub const HTTP_TXN_OPS_MAX: usize = 128;
 /// The maximum total size of the values that an HTTP transaction returns. It fits two values of the
 /// maximum size.
 pub const HTTP_TXN_RESULT_BYTES_MAX: usize = 16 * MIB;
+
+/// The maximum number of keys that the range deletions of one HTTP request delete. Their commit
+/// takes about a third of the default timeout.
+pub const HTTP_DELETE_KEYS_MAX: usize = 100_000;
+
+/// The maximum total size of those keys. The commit holds each of them several times.
+pub const HTTP_DELETE_BYTES_MAX: usize = 16 * MIB;
 
 /// The longest timeout that a request to the HTTP API may ask for.
 pub const HTTP_TIMEOUT_MAX: Duration = Duration::from_secs(60);

@@ -510,8 +510,7 @@ fn batches_split_by_region_and_preserve_key_order() {
 #[test]
 fn large_batches_are_chunked_with_bounded_concurrency() {
     let mut cluster = warm(&[]);
-    let pairs: Vec<Pair> =
-        (0..40_000_u32).map(|i| Pair::new(i.to_be_bytes().to_vec(), "v")).collect();
+    let pairs: Vec<Pair> = (0..40_000_u32).map(|i| Pair::new(i.to_be_bytes(), "v")).collect();
     cluster.run(Request::BatchPut { cf: CF, pairs, ttl_secs: 0 }).unwrap();
     assert_eq!(cluster.data.len(), 40_000);
     assert_eq!(cluster.log.len(), 40_000_usize.div_ceil(limits::CLIENT_BATCH_KEYS_MAX));

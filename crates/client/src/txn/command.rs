@@ -8,9 +8,9 @@
 //! returned as a new command in [`TxnResponse::left`], so that the caller can resolve the errors
 //! and retry only that part.
 
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, Code, Deadline, KeyRange, TimeStamp};
 
-use crate::request::{Direction, Effect, Pair};
+use crate::request::{Direction, Effect, VersionedPair};
 
 /// The timestamp of a read, and the locks that the read may ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,8 +46,10 @@ pub struct Mutation {
     pub key: Bytes,
     /// The value, for [`Op::Put`] and [`Op::Insert`].
     pub value: Bytes,
-    /// Whether the transaction holds a pessimistic lock on the key. If so, prewrite checks that the
-    /// lock still exists.
+    /// When the value expires.
+    pub deadline: Option<Deadline>,
+    /// Whether a pessimistic lock protects the key. If so, prewrite checks that the lock still
+    /// exists. If not, it checks that the key has not been written since the start timestamp.
     pub is_locked: bool,
 }
 
@@ -84,15 +86,33 @@ pub struct Prewrite {
     pub size: u64,
     /// The lower bound for the commit timestamp.
     pub min_commit_ts: TimeStamp,
+    /// The highest commit timestamp that a store may choose, or zero for any. A store that needs a
+    /// higher one falls back to 2PC.
+    pub max_commit_ts: TimeStamp,
     /// The commit protocol to attempt.
     pub mode: CommitMode,
-    /// For async commit and 1PC, all locked keys except the primary.
+    /// For async commit, all locked keys except the primary. A 1PC request omits them if the
+    /// transaction is too large for async commit.
     pub secondaries: Vec<Bytes>,
     /// Whether a store may have received part of this prewrite before.
     pub is_retry: bool,
 }
 
 impl Prewrite {
+    /// Returns whether a store may use async commit, for which the primary lock must list all keys.
+    pub(crate) fn allows_async(&self) -> bool {
+        match self.mode {
+            CommitMode::TwoPhase => false,
+            CommitMode::Async => true,
+            CommitMode::OnePhase => self.secondaries.len() as u64 + 1 >= self.size,
+        }
+    }
+
+    /// Falls back from 1PC, because the transaction needs several requests.
+    pub(super) fn give_up_one_phase(&mut self) {
+        self.mode = if self.allows_async() { CommitMode::Async } else { CommitMode::TwoPhase };
+    }
+
     /// Returns the index of the mutation whose lock must have exactly `for_update_ts`. If the
     /// primary's lock is lost, a duplicate of its [fair](LockKeys::is_fair) request can lock the key
     /// again, above a version that the transaction has not seen.
@@ -187,6 +207,14 @@ pub enum Command {
         keys_only: bool,
         /// The scan direction.
         direction: Direction,
+        /// The read timestamp and the locks to ignore.
+        at: ReadAt,
+    },
+    /// Counts the keys of a range, stopping before the first blocking lock. Returns
+    /// [`Reply::Counted`].
+    Count {
+        /// The key range to count.
+        range: KeyRange,
         /// The read timestamp and the locks to ignore.
         at: ReadAt,
     },
@@ -290,6 +318,7 @@ impl Command {
             Command::Get { .. } => "get",
             Command::BatchGet { .. } => "batch get",
             Command::Scan { .. } => "scan",
+            Command::Count { .. } => "count",
             Command::Prewrite(_) => "prewrite",
             Command::Commit { .. } => "commit",
             Command::Rollback { .. } => "rollback",
@@ -370,6 +399,13 @@ pub enum KeyError {
     NotPrimary,
     /// The store aborted the transaction for the given reason.
     Aborted(String),
+    /// The store rejected the command, for a reason other than a conflict.
+    Refused {
+        /// The error code.
+        code: Code,
+        /// The store's error message.
+        message: String,
+    },
 }
 
 /// The action that a store took while checking a transaction's status.
@@ -385,13 +421,32 @@ pub enum Action {
     Undecided,
 }
 
+/// The number of keys in a range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Count {
+    /// The number of keys.
+    pub keys: u64,
+    /// The earliest deadline among the keys.
+    pub deadline: Option<Deadline>,
+}
+
+impl Count {
+    /// Adds the count of another range.
+    pub(crate) fn add(&mut self, other: Count) {
+        self.keys = self.keys.saturating_add(other.keys);
+        self.deadline = self.deadline.into_iter().chain(other.deadline).min();
+    }
+}
+
 /// The result data of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The command was rejected with key errors, and there is no result data.
     Refused,
     /// The key-value pairs that were read.
-    Pairs(Vec<Pair>),
+    Pairs(Vec<VersionedPair>),
+    /// The keys that were counted.
+    Counted(Count),
     /// The prewrite succeeded.
     Prewritten {
         /// The minimum commit timestamp of an async commit, or zero if the transaction must use

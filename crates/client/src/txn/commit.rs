@@ -12,6 +12,8 @@
 //! commits the primary key, it validates those reads at the commit timestamp (`validate.rs`). Readers
 //! cannot push its locks, because it must commit at exactly that timestamp.
 //!
+//! A commit with TTLs first fetches a timestamp, from which all of them count.
+//!
 //! Invariants:
 //! 1. The result is a success only if the transaction is committed, and a failure only if the
 //!    transaction can never commit. In all other cases the result is [`Error::Undetermined`].
@@ -21,14 +23,20 @@
 //!    GC may have removed an older commit record.
 //! 3. An optimistic transaction waits only for locks of older transactions, and aborts on locks of
 //!    newer transactions. This rule prevents two transactions from waiting for each other until
-//!    their locks expire.
+//!    their locks expire. A *mixed* transaction, which is optimistic but has locked counters, also
+//!    aborts on every pessimistic lock. The holder may be waiting for a counter, and the deadlock
+//!    detector does not see the waits of a prewrite.
+//! 4. The commit timestamp is below the deadlines of the keys that the transaction has read, and
+//!    below those of its own TTLs. A store enforces this for 1PC and async commit, and the client
+//!    for 2PC.
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{collections::BTreeMap, ops::ControlFlow, time::Duration};
 
 use types::{Bytes, Code, TimeStamp, limits, marks::mutant};
 
 use super::{
     HeartBeat,
+    buffer::Expiry,
     command::{
         Command, CommitMode, KeyError, Lock, Mutation, Op, Prewrite, ReadAt, Reply, TxnResponse,
     },
@@ -37,6 +45,7 @@ use super::{
     },
     plan, read,
     read_set::ReadSet,
+    reads::CommitBound,
     resolve::{Resolver, ResolverInput, Step},
     validate::Validation,
 };
@@ -59,6 +68,10 @@ pub struct Plan {
     pub ttl: Duration,
     /// The commit protocol to attempt first.
     pub mode: CommitMode,
+    /// The keys that expire after a TTL. The commit replaces the deadlines of their mutations.
+    pub key_ttls: BTreeMap<Bytes, Duration>,
+    /// The earliest deadline among the keys that the transaction has read.
+    pub bound: Option<CommitBound>,
 }
 
 /// The outcome of a commit.
@@ -74,7 +87,7 @@ pub struct Finished {
 /// The current step of a commit.
 #[derive(Debug)]
 enum State {
-    /// Fetching a timestamp as the lower bound for the commit timestamp.
+    /// Fetching a timestamp as the lower bound for the commit timestamp, and as the start of the TTLs.
     FetchingMinCommitTs,
     /// Prewriting the keys.
     Prewriting,
@@ -108,6 +121,8 @@ pub struct Commit {
     /// Whether the client has sent a request that may have committed the transaction: the commit of
     /// the primary key, or a prewrite with async commit or 1PC.
     may_be_decided: bool,
+    /// Whether the commit aborts if the locks that it is resolving are still live.
+    yields_to_live_locks: bool,
     /// The reads to validate. They remain here, because each commit timestamp needs a validation.
     reads: ReadSet,
     state: State,
@@ -128,12 +143,16 @@ impl Commit {
         // no lock. A client that resolves an async commit could not see that the check failed, and
         // would commit the other keys.
         let has_existence_checks = secondaries.len() < plan.mutations.len();
-        if has_existence_checks || !plan::may_be_async(&secondaries) {
+        let may_be_async = plan::may_be_async(&secondaries);
+        let may_be_one_phase =
+            mode == CommitMode::OnePhase && plan::may_be_one_phase(&plan.mutations);
+        if has_existence_checks || !(may_be_async || may_be_one_phase) {
             mode = CommitMode::TwoPhase;
         }
-        match mode {
-            CommitMode::TwoPhase => secondaries.clear(),
-            CommitMode::Async | CommitMode::OnePhase => secondaries.retain(|key| *key != primary),
+        if mode != CommitMode::TwoPhase && may_be_async {
+            secondaries.retain(|key| *key != primary);
+        } else {
+            secondaries.clear();
         }
 
         let pending_prewrite = Prewrite {
@@ -144,6 +163,7 @@ impl Commit {
             ttl_ms: 0,
             size: plan.mutations.len() as u64,
             min_commit_ts: TimeStamp(plan.start_ts.max(plan.for_update_ts).0 + 1),
+            max_commit_ts: TimeStamp::ZERO,
             mode,
             secondaries,
             is_retry: false,
@@ -155,6 +175,7 @@ impl Commit {
             pending_prewrite,
             min_commit_ts: TimeStamp::ZERO,
             may_be_decided: false,
+            yields_to_live_locks: false,
             reads: ReadSet::default(),
             state: State::FetchingMinCommitTs,
             budget: RetryBudget::new("commit", timeout, seed),
@@ -180,11 +201,12 @@ impl Commit {
         self
     }
 
-    /// Returns the heartbeat that must run beside a commit with a validation, which can take longer
-    /// than the lock TTL. The driver stops the heartbeat when the commit ends.
+    /// Returns the heartbeat that must run beside a commit with a validation or many keys, which can
+    /// take longer than the lock TTL. The driver stops the heartbeat when the commit ends.
     pub fn heart_beat(&self) -> Option<HeartBeat> {
         let Plan { start_ts, began, ttl, .. } = self.plan;
-        let primary = self.plan.primary.clone().filter(|_| !self.reads.is_empty())?;
+        let is_large = self.plan.mutations.len() > limits::CLIENT_ONE_PHASE_KEYS_MAX;
+        let primary = self.plan.primary.clone().filter(|_| is_large || !self.reads.is_empty())?;
         Some(HeartBeat::new(primary, start_ts, began, ttl).beside_commit())
     }
 
@@ -194,14 +216,16 @@ impl Commit {
         }
 
         match (std::mem::replace(&mut self.state, State::Waiting), input) {
-            (State::FetchingMinCommitTs, Input::Timestamp(Ok(ts))) => {
-                // Every transaction that committed before this commit started has a commit
-                // timestamp at or below `ts`.
-                self.pending_prewrite.min_commit_ts =
-                    self.pending_prewrite.min_commit_ts.max(TimeStamp(ts.0 + 1));
-                self.prewrite(now)
-            }
+            (State::FetchingMinCommitTs, Input::Timestamp(Ok(ts))) => self.on_first_ts(now, ts),
             (State::Prewriting, Input::Ran(Ok(response))) => self.on_prewritten(now, response),
+            // A call fails with a rejection only if no store has executed that part of the command.
+            // A status check would be useless, because the safe point has passed the transaction.
+            (State::Prewriting, Input::Ran(Err(error @ Error::Refused { .. })))
+                if error.code() == Code::BelowSafePoint && !self.pending_prewrite.is_retry =>
+            {
+                self.may_be_decided = false;
+                Err(error)
+            }
             (State::Resolving(resolver), Input::Ran(Ok(response))) => {
                 self.resolve(now, resolver, ResolverInput::Ran(response))
             }
@@ -238,14 +262,48 @@ impl Commit {
             return Err(too_many_reads());
         }
 
-        match self.pending_prewrite.mode {
-            CommitMode::TwoPhase => self.prewrite(now),
-            // With async commit and 1PC, the stores derive the commit timestamp from the timestamps
-            // that they have seen. First fetch a lower bound for the commit timestamp from the TSO.
-            CommitMode::Async | CommitMode::OnePhase => {
-                self.state = State::FetchingMinCommitTs;
-                Ok(Output::Timestamp)
+        if self.pending_prewrite.mode == CommitMode::TwoPhase && self.plan.key_ttls.is_empty() {
+            return self.prewrite(now);
+        }
+
+        // With async commit and 1PC, the stores derive the commit timestamp from the timestamps that
+        // they have seen. First fetch a lower bound for the commit timestamp from the TSO.
+        self.state = State::FetchingMinCommitTs;
+        Ok(Output::Timestamp)
+    }
+
+    fn on_first_ts(&mut self, now: Duration, ts: TimeStamp) -> Result<Output<Finished>, Error> {
+        // Every retry of the prewrite is derived from these mutations, and has the same deadlines.
+        for mutation in &mut self.pending_prewrite.mutations {
+            if let Some(ttl) = self.plan.key_ttls.get(&mutation.key) {
+                mutation.deadline = Expiry::After(*ttl).deadline(ts)?;
+                CommitBound::lower(&mut self.plan.bound, &mutation.key, mutation.deadline);
             }
+        }
+        self.check_deadline(ts)?;
+
+        if self.pending_prewrite.mode != CommitMode::TwoPhase {
+            let last_ts = self.bound().map(|bound| bound.deadline.last_live_ts());
+            let prewrite = &mut self.pending_prewrite;
+            prewrite.max_commit_ts = last_ts.unwrap_or_default();
+            // Every transaction that committed before this commit started has a commit timestamp at
+            // or below `ts`.
+            prewrite.min_commit_ts = prewrite.min_commit_ts.max(TimeStamp(ts.0 + 1));
+        }
+        self.prewrite(now)
+    }
+
+    fn bound(&self) -> Option<&CommitBound> {
+        self.plan.bound.as_ref().filter(|_| !mutant!("client_commits_after_deadline"))
+    }
+
+    /// Fails if the transaction may not commit at `ts` or later.
+    fn check_deadline(&self, ts: TimeStamp) -> Result<()> {
+        match self.bound().filter(|bound| bound.deadline.has_passed(ts)).cloned() {
+            Some(CommitBound { deadline, key }) => {
+                Err(Error::DeadlinePassed { start_ts: self.plan.start_ts, key, deadline })
+            }
+            None => Ok(()),
         }
     }
 
@@ -289,6 +347,9 @@ impl Commit {
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
+        if !locks.is_empty() && self.is_mixed() {
+            self.prepare_mixed_resolution(&mut locks);
+        }
         self.budget.set_blockers(&locks);
 
         // Resolve the locks, and then prewrite the remaining keys again.
@@ -318,8 +379,28 @@ impl Commit {
         self.plan.for_update_ts == TimeStamp::ZERO
     }
 
+    fn is_mixed(&self) -> bool {
+        !self.is_optimistic() && self.plan.mutations.iter().any(|mutation| !mutation.is_locked)
+    }
+
     fn must_yield_to(&self, lock: &Lock) -> bool {
-        self.is_optimistic() && self.plan.start_ts < lock.start_ts
+        self.plan.start_ts < lock.start_ts && (self.is_optimistic() || self.is_mixed())
+    }
+
+    /// Adapts the older `locks` that block a mixed transaction. Even a pessimistic one is resolved
+    /// before the commit yields to it, because an abandoned lock would fail every retry.
+    fn prepare_mixed_resolution(&mut self, locks: &mut Vec<Lock>) {
+        self.yields_to_live_locks = locks.iter().any(|lock| lock.is_pessimistic);
+        if self.yields_to_live_locks {
+            locks.retain(|lock| lock.is_pessimistic);
+        }
+
+        // A store reports a TTL of zero to a prewrite with pessimistic locks, which would abort a live
+        // holder. Its primary lock has the real TTL. This one applies only if that lock is missing.
+        let end_ms = self.plan.start_ts.physical_ms() + self.plan.ttl.as_millis() as u64;
+        for lock in locks {
+            lock.ttl_ms = lock.ttl_ms.max(end_ms.saturating_sub(lock.start_ts.physical_ms()));
+        }
     }
 
     fn resolve(
@@ -336,6 +417,9 @@ impl Commit {
                     None => {
                         self.budget.set_blockers(&[]);
                         self.prewrite(now)
+                    }
+                    Some((Error::Locked { lock_ts, key }, _)) if self.yields_to_live_locks => {
+                        Err(yield_to_newer(self.plan.start_ts, &key, lock_ts))
                     }
                     Some((error, remaining_ttl)) => {
                         self.state = State::Waiting;
@@ -357,6 +441,7 @@ impl Commit {
 
     fn on_commit_ts(&mut self, now: Duration, ts: TimeStamp) -> Result<Output<Finished>, Error> {
         self.state = State::FetchingCommitTs;
+        self.check_deadline(ts.max(self.min_commit_ts))?;
         if ts < self.min_commit_ts {
             // A read at a future timestamp pushed the minimum commit timestamp. Wait for the TSO to
             // catch up.
@@ -410,8 +495,14 @@ impl Commit {
         commit_ts: TimeStamp,
         result: Result<TxnResponse>,
     ) -> Result<Output<Finished>, Error> {
-        match result?.errors.first() {
+        let response = result?;
+        match response.errors.first() {
             None => {
+                // A 1PC request may have committed before its retry fell back to 2PC.
+                let commit_ts = match response.reply {
+                    Reply::Committed(actual_ts) if actual_ts != TimeStamp::ZERO => actual_ts,
+                    _ => commit_ts,
+                };
                 let mut keys = locked_keys(&self.plan.mutations);
                 keys.retain(|key| *key != self.pending_prewrite.primary);
                 let then = (!keys.is_empty()).then(|| self.commit(keys, commit_ts, false));

@@ -13,13 +13,13 @@ use txn::{
         WaitTimeout, WakeUpMode,
     },
 };
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, Code, KeyRange, TimeStamp};
 
 use super::command::{
-    Action, CheckStatus, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt, Reply,
+    Action, CheckStatus, CommitMode, Count, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt, Reply,
     TxnResponse,
 };
-use crate::request::{Direction, Pair};
+use crate::request::{Direction, VersionedPair};
 
 /// Returns the start timestamps of the locks that a read may ignore, in the form that [`txn::Read`]
 /// expects.
@@ -36,9 +36,9 @@ pub fn read_key(
     snapshot: &dyn Snapshot,
     key: &Bytes,
 ) -> txn::Result<TxnResponse> {
-    Ok(match read.get(snapshot, key) {
-        Ok(value) => {
-            let pair = value.map(|value| Pair { key: key.clone(), value });
+    Ok(match read.find(snapshot, key) {
+        Ok(version) => {
+            let pair = version.map(|version| pair_of(key.clone(), version));
             TxnResponse::ok(Reply::Pairs(pair.into_iter().collect()))
         }
         Err(txn::Error::Key(error)) => TxnResponse::rejected(vec![key_error(error)]),
@@ -59,7 +59,7 @@ pub fn read_keys(
     let mut errors = Vec::new();
     for (key, found) in read.batch_get(snapshot, keys)? {
         match found {
-            Ok((_, value)) => pairs.push(Pair { key, value }),
+            Ok(version) => pairs.push(pair_of(key, version)),
             Err(error) => errors.push(key_error(error)),
         }
     }
@@ -87,7 +87,7 @@ pub fn scan(
     let mut errors = Vec::new();
     for found in read.scan(snapshot, range, &options)? {
         match found {
-            Ok(KvPair { key, value }) if errors.is_empty() => pairs.push(Pair { key, value }),
+            Ok(pair) if errors.is_empty() => pairs.push(versioned(pair)),
             Ok(_) => {}
             Err(error) => errors.push(key_error(error)),
         }
@@ -95,9 +95,37 @@ pub fn scan(
     Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pairs)) })
 }
 
+/// Counts the keys of a range before the first lock, and reports locks as key errors.
+///
+/// # Errors
+/// Returns any engine error.
+pub fn count(
+    read: &txn::Read<'_>,
+    snapshot: &dyn Snapshot,
+    range: &KeyRange,
+) -> txn::Result<TxnResponse> {
+    let options = ScanOptions { key_only: true, ..ScanOptions::limit(usize::MAX) };
+    let page = read.count(snapshot, range, &options, None)?;
+    let errors = page.found.into_iter().filter_map(Result::err).map(key_error).collect();
+    let count = Count { keys: page.count, deadline: page.count_deadline };
+    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Counted(count)) })
+}
+
+/// Converts a scanned pair.
+pub fn versioned(pair: KvPair) -> VersionedPair {
+    let KvPair { key, value, commit_ts, deadline } = pair;
+    VersionedPair { key, value, version: commit_ts, deadline }
+}
+
+fn pair_of(key: Bytes, version: txn::Version) -> VersionedPair {
+    let txn::Version { value, commit_ts, deadline } = version;
+    VersionedPair { key, value, version: commit_ts, deadline }
+}
+
 /// Converts a prewrite request.
 pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
+    let use_async_commit = prewrite.allows_async();
     let constraint = prewrite.constrained_index().map(|index| (index, prewrite.for_update_ts));
     let mutations = prewrite.mutations.into_iter().map(|mutation| txn::commands::Mutation {
         op: match mutation.op {
@@ -109,10 +137,11 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
         },
         key: mutation.key,
         value: mutation.value,
-        pessimistic: if is_pessimistic && mutation.is_locked {
-            PessimisticAction::DoPessimisticCheck
-        } else {
-            PessimisticAction::Skip
+        deadline: mutation.deadline,
+        pessimistic: match (is_pessimistic, mutation.is_locked) {
+            (false, _) => PessimisticAction::Skip,
+            (true, true) => PessimisticAction::DoPessimisticCheck,
+            (true, false) => PessimisticAction::DoConstraintCheck,
         },
         ..txn::commands::Mutation::default()
     });
@@ -125,7 +154,8 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
         txn_size: prewrite.size,
         for_update_ts: prewrite.for_update_ts,
         min_commit_ts: prewrite.min_commit_ts,
-        use_async_commit: prewrite.mode != CommitMode::TwoPhase,
+        max_commit_ts: prewrite.max_commit_ts,
+        use_async_commit,
         try_one_pc: prewrite.mode == CommitMode::OnePhase,
         secondaries: prewrite.secondaries,
         is_retry: prewrite.is_retry,
@@ -170,11 +200,17 @@ pub fn locked(keys: Vec<Bytes>, result: PessimisticLockResponse) -> TxnResponse 
     let mut pairs = Vec::new();
     let mut errors = Vec::new();
     for (key, found) in keys.into_iter().zip(result.results) {
-        let LockedKey { value, locked_with_conflict_ts: commit_ts, .. } = found;
+        let LockedKey {
+            value,
+            locked_with_conflict_ts: commit_ts,
+            commit_ts: version,
+            deadline,
+            ..
+        } = found;
         if commit_ts != TimeStamp::ZERO {
             errors.push(KeyError::Conflict { key: key.clone(), commit_ts });
         }
-        pairs.extend(value.map(|value| Pair { key, value }));
+        pairs.extend(value.map(|value| VersionedPair { key, value, version, deadline }));
     }
     TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pairs)) }
 }
@@ -258,6 +294,12 @@ pub fn key_error(error: txn::KeyError) -> KeyError {
         StoreKeyError::TxnNotFound { .. } => KeyError::Unknown,
         StoreKeyError::TxnLockNotFound { key, .. } => KeyError::LockNotFound { key },
         StoreKeyError::PrimaryMismatch(_) => KeyError::NotPrimary,
+        StoreKeyError::BelowSafePoint { .. } => {
+            KeyError::Refused { code: Code::BelowSafePoint, message: error.to_string() }
+        }
+        StoreKeyError::InTheFuture { .. } | StoreKeyError::InvalidRequest(_) => {
+            KeyError::Refused { code: Code::InvalidRequest, message: error.to_string() }
+        }
         other => KeyError::Aborted(other.to_string()),
     }
 }

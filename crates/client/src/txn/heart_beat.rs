@@ -20,6 +20,7 @@ pub struct HeartBeat {
     start_ts: TimeStamp,
     started_at: Duration,
     ttl: Duration,
+    interval: Duration,
     /// The timeout for one heartbeat. It doubles after a failure, so that heartbeats do not pile up
     /// on the primary key's latch if writes are slow.
     timeout: Duration,
@@ -37,18 +38,26 @@ impl HeartBeat {
         started_at: Duration,
         ttl: Duration,
     ) -> HeartBeat {
-        HeartBeat { primary, start_ts, started_at, ttl, timeout: ttl / 2, is_beside_commit: false }
+        HeartBeat {
+            primary,
+            start_ts,
+            started_at,
+            ttl,
+            interval: ttl / 2,
+            timeout: ttl / 2,
+            is_beside_commit: false,
+        }
     }
 
     /// Adapts the heartbeat to run beside the commit of an optimistic transaction. It then continues
     /// if the primary lock is missing, because the prewrite may still be in flight.
     pub(super) fn beside_commit(self) -> HeartBeat {
-        HeartBeat { is_beside_commit: true, ..self }
+        HeartBeat { is_beside_commit: true, ..self.for_short_ttl() }
     }
 
-    fn interval(&self) -> Duration {
-        // An optimistic transaction has a short TTL, so it needs a larger margin.
-        if self.is_beside_commit { self.ttl / 3 } else { self.ttl / 2 }
+    /// Sends the heartbeats earlier, because a short TTL needs a larger margin.
+    pub(super) fn for_short_ttl(self) -> HeartBeat {
+        HeartBeat { interval: self.ttl / 3, ..self }
     }
 }
 
@@ -73,9 +82,9 @@ impl Machine for HeartBeat {
             // Continue after a failed request too, because the next heartbeat may succeed.
             Input::Ran(Err(_)) => {
                 self.timeout = self.timeout.saturating_mul(2).min(self.ttl.saturating_mul(4));
-                Output::Wait(self.interval())
+                Output::Wait(self.interval)
             }
-            Input::Start | Input::Ran(Ok(_)) | Input::Timestamp(_) => Output::Wait(self.interval()),
+            Input::Start | Input::Ran(Ok(_)) | Input::Timestamp(_) => Output::Wait(self.interval),
         }
     }
 }

@@ -20,9 +20,10 @@ use super::{
     command::{Command, KeyError, LockKeys, Reply, TxnResponse},
     machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
     read::{self, Read},
+    reads::Detail,
     resolve::{Resolver, ResolverInput, Step},
 };
-use crate::{Error, Result, backoff::BackoffReason, request::Pair};
+use crate::{Error, Result, backoff::BackoffReason, request::VersionedPair};
 
 /// How long a store may wait for another transaction's lock. After this timeout, the client checks
 /// the status of the lock holder.
@@ -47,8 +48,8 @@ pub struct Plan {
     /// The subset of `keys` that the transaction has already locked. These keys stay locked even if
     /// the request fails.
     pub held: Vec<Bytes>,
-    /// The subset of `keys` that must still have their values from the transaction's snapshot.
-    pub read: Vec<Bytes>,
+    /// The subset of `keys` that must still be as the transaction has seen them in its snapshot.
+    pub read: Vec<(Bytes, Detail)>,
     /// Whether to also read the values or check that the keys do not exist.
     pub wish: LockIntent,
     /// The transaction's primary key.
@@ -61,13 +62,17 @@ pub struct Plan {
     pub ttl: Duration,
     /// Whether the transaction holds no locks yet.
     pub is_first: bool,
+    /// Whether the transaction has only just begun. The first attempt then locks at the start
+    /// timestamp, which saves a request to the TSO.
+    pub is_fresh: bool,
 }
 
 /// The result of a successful pessimistic lock request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Locked {
-    /// The keys that exist and their values, sorted by key. Empty unless values were requested.
-    pub pairs: Vec<Pair>,
+    /// The keys that exist and their values, sorted by key. Complete only if values were requested
+    /// or compared.
+    pub pairs: Vec<VersionedPair>,
     /// The timestamp at which the keys were locked.
     pub for_update_ts: TimeStamp,
 }
@@ -103,7 +108,7 @@ pub struct Lock {
     for_update_ts: TimeStamp,
     /// The keys that remain to be locked.
     remaining_keys: Vec<Bytes>,
-    pairs: Vec<Pair>,
+    pairs: Vec<VersionedPair>,
     state: State,
     budget: RetryBudget,
     seed: u64,
@@ -127,6 +132,9 @@ impl Lock {
         match (std::mem::replace(&mut self.state, State::FetchingForUpdateTs), input) {
             (_, Input::Start) => {
                 self.budget.start(now);
+                if self.plan.is_fresh {
+                    return self.advance(now, Input::Timestamp(Ok(self.plan.start_ts)));
+                }
                 Ok(Output::Timestamp)
             }
             (State::FetchingForUpdateTs, Input::Timestamp(ts)) => {
@@ -192,7 +200,8 @@ impl Lock {
         }
 
         let at = read::at(self.plan.start_ts);
-        let command = Command::BatchGet { keys: self.plan.read.clone(), at };
+        let keys = self.plan.read.iter().map(|(key, _)| key.clone()).collect();
+        let command = Command::BatchGet { keys, at };
         let read = Read::new(command, self.budget.deadline().saturating_sub(now), self.seed);
         self.compare(now, Box::new(read), Input::Start)
     }
@@ -212,22 +221,26 @@ impl Lock {
         };
         snapshot.sort_unstable_by(|a, b| a.key.cmp(&b.key));
 
-        let has_changed = |key: &&Bytes| value_of(&snapshot, key) != value_of(&self.pairs, key);
-        if let Some(key) = self.plan.read.iter().find(has_changed) {
-            return Err(Error::WriteConflict {
-                start_ts: self.plan.start_ts,
-                conflict_commit_ts: TimeStamp::ZERO,
-                key: key.clone(),
+        let start_ts = self.plan.start_ts;
+        for (key, detail) in &self.plan.read {
+            let seen = find(&snapshot, key);
+            if is_same(seen, find(&self.pairs, key), *detail) {
+                continue;
+            }
+
+            let key = key.clone();
+            return Err(match seen.and_then(|pair| pair.deadline) {
+                Some(deadline) if deadline.has_passed(self.for_update_ts) => {
+                    Error::DeadlinePassed { start_ts, key, deadline }
+                }
+                _ => Error::WriteConflict { start_ts, conflict_commit_ts: TimeStamp::ZERO, key },
             });
         }
         Ok(self.finish())
     }
 
     fn finish(&mut self) -> Output<Finished> {
-        let mut pairs = std::mem::take(&mut self.pairs);
-        if self.plan.wish != LockIntent::Values {
-            pairs.clear();
-        }
+        let pairs = std::mem::take(&mut self.pairs);
         let locked = Locked { pairs, for_update_ts: self.for_update_ts };
         Output::Done(Finished { result: Ok(locked), then: None })
     }
@@ -330,9 +343,22 @@ impl Lock {
     }
 }
 
-/// Returns the value of `key` in the sorted `pairs`.
-fn value_of<'a>(pairs: &'a [Pair], key: &Bytes) -> Option<&'a Bytes> {
-    pairs.binary_search_by(|pair| pair.key.cmp(key)).ok().map(|index| &pairs[index].value)
+/// Returns the pair of `key` in the sorted `pairs`.
+fn find<'a>(pairs: &'a [VersionedPair], key: &Bytes) -> Option<&'a VersionedPair> {
+    pairs.binary_search_by(|pair| pair.key.cmp(key)).ok().map(|index| &pairs[index])
+}
+
+/// Returns whether a locked key is as the application has seen it.
+fn is_same(seen: Option<&VersionedPair>, locked: Option<&VersionedPair>, detail: Detail) -> bool {
+    match (seen, locked) {
+        // TiKV and stores of 0.5.0 report no version with a lock.
+        (Some(seen), Some(locked))
+            if detail == Detail::Values || locked.version == TimeStamp::ZERO =>
+        {
+            seen.value == locked.value
+        }
+        _ => seen == locked,
+    }
 }
 
 impl Machine for Lock {

@@ -249,6 +249,7 @@ pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
         KeyError::LockNotFound { .. } => aborted("lock not found"),
         KeyError::NotPrimary => aborted("primary key mismatch"),
         KeyError::Aborted(reason) => aborted(reason),
+        KeyError::Refused { code, message } => Error::refused(*code, message),
     }
 }
 

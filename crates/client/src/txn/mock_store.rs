@@ -34,7 +34,7 @@ pub(crate) struct AccessedKeys {
 
 pub(crate) fn accessed_keys(command: &Command) -> AccessedKeys {
     let keys = match command {
-        Command::Scan { range, .. } => {
+        Command::Scan { range, .. } | Command::Count { range, .. } => {
             return AccessedKeys { keys: Vec::new(), range: Some(range.clone()) };
         }
         Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => vec![key.clone()],
@@ -67,14 +67,15 @@ impl MockTxnStore {
                 .read(&at, |read, snapshot| {
                     direct::scan(read, snapshot, &range, limit, keys_only, direction)
                 }),
-            Command::Prewrite(prewrite) => {
-                let falls_back = self.fall_back.pop_front().unwrap_or_default();
-                let result = self.execute(&txn::commands::Prewrite {
-                    // A `max_commit_ts` of 1 forces the fallback, because no commit timestamp can
-                    // be that low. Zero means no limit.
-                    max_commit_ts: TimeStamp(u64::from(falls_back)),
-                    ..direct::prewrite(prewrite)
-                });
+            Command::Count { range, at } => {
+                self.read(&at, |read, snapshot| direct::count(read, snapshot, &range))
+            }
+            Command::Prewrite(mut prewrite) => {
+                if self.fall_back.pop_front().unwrap_or_default() {
+                    // No commit timestamp can be that low.
+                    prewrite.max_commit_ts = TimeStamp(1);
+                }
+                let result = self.execute(&direct::prewrite(prewrite));
                 let result = result.expect("prewrite must report key errors in its result");
                 self.memory.release(&result.memory_locks);
                 direct::prewritten(result)

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use types::{Bytes, KeyRange, TimeStamp, key::successor, limits};
 
-use super::command::{Command, KeyError, Lock, Prewrite, Reply, TxnResponse};
+use super::command::{
+    Command, CommitMode, KeyError, Lock, Mutation, Op, Prewrite, Reply, TxnResponse,
+};
 use crate::{
     KeyLayout, Result,
     raw::{self, RoutingKey},
-    request::{Direction, Pair},
+    request::{Direction, VersionedPair},
 };
 
 /// Validates a command, converts its keys to request keys, and splits it into commands that respect
@@ -44,6 +46,10 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             let range = layout.request_range(range);
             vec![Command::Scan { range, limit, keys_only, direction, at }]
         }
+        Command::Count { range, .. } if range.is_empty() => Vec::new(),
+        Command::Count { range, at } => {
+            vec![Command::Count { range: layout.request_range(range), at }]
+        }
         Command::Prewrite(mut prewrite) => {
             // The primary is checked as a mutation. It is empty if the prewrite locks nothing.
             prewrite.primary = layout.request_key(prewrite.primary);
@@ -53,17 +59,7 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
                 mutation.key = to_request_key(std::mem::take(&mut mutation.key))?;
             }
 
-            // 1PC needs a single request, so several batches fall back to async commit.
-            let batches: Vec<_> =
-                raw::chunks(mutations, |mutation| mutation.key.len() + mutation.value.len())
-                    .collect();
-            if batches.len() > 1 {
-                prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
-            }
-            batches
-                .into_iter()
-                .map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
-                .collect()
+            split_prewrite(prewrite, mutations).into_iter().map(Command::Prewrite).collect()
         }
         Command::CheckStatus(mut check) => {
             check.primary = to_request_key(check.primary)?;
@@ -81,6 +77,30 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             raw::chunks(keys, Bytes::len).map(|keys| with_keys(&keyed, keys)).collect()
         }
     })
+}
+
+/// Divides `mutations` among copies of `prewrite`.
+fn split_prewrite(mut prewrite: Prewrite, mut mutations: Vec<Mutation>) -> Vec<Prewrite> {
+    if prewrite.mode == CommitMode::OnePhase && may_be_one_phase(&mutations) {
+        return vec![Prewrite { mutations, ..prewrite }];
+    }
+    prewrite.give_up_one_phase();
+
+    // A store accepts an existence check only in an optimistic request.
+    let checks = mutations.extract_if(.., |mutation| {
+        mutation.op == Op::CheckNotExists && prewrite.for_update_ts != TimeStamp::ZERO
+    });
+    let checks = raw::chunks(checks.collect(), mutation_size).map(|mutations| Prewrite {
+        mutations,
+        for_update_ts: TimeStamp::ZERO,
+        ..prewrite.clone()
+    });
+    let writes = raw::chunks(mutations, mutation_size);
+    writes.map(|mutations| Prewrite { mutations, ..prewrite.clone() }).chain(checks).collect()
+}
+
+fn mutation_size(mutation: &Mutation) -> usize {
+    mutation.key.len() + mutation.value.len()
 }
 
 /// Rejects a request key that no store accepts, before other regions get locks that name it.
@@ -105,6 +125,7 @@ fn keys_of(command: &mut Command) -> Option<&mut Vec<Bytes>> {
         Command::Lock(lock) => Some(&mut lock.keys),
         Command::Get { .. }
         | Command::Scan { .. }
+        | Command::Count { .. }
         | Command::Prewrite(_)
         | Command::CheckStatus(_)
         | Command::HeartBeat { .. } => None,
@@ -127,7 +148,9 @@ pub(crate) fn routing_key(command: &Command) -> RoutingKey {
         Command::Scan { range, direction: Direction::Reverse, .. } => {
             RoutingKey::Before(range.end.clone())
         }
-        Command::Scan { range, .. } => RoutingKey::At(range.start.clone()),
+        Command::Scan { range, .. } | Command::Count { range, .. } => {
+            RoutingKey::At(range.start.clone())
+        }
         Command::Prewrite(prewrite) => {
             let first = prewrite.mutations.first();
             RoutingKey::At(first.map(|mutation| mutation.key.clone()).unwrap_or_default())
@@ -163,12 +186,16 @@ pub(crate) fn fit(
             *range = raw::clamp(range, region, layout)?;
             None
         }
+        Command::Count { range, .. } => {
+            *range = raw::clamp(range, region, layout)?;
+            None
+        }
         Command::Prewrite(prewrite) => {
             let rest = raw::split(&mut prewrite.mutations, |mutation| in_region(&mutation.key));
             if rest.is_some() {
-                // 1PC cannot span regions, so fall back to async commit. If an earlier attempt
-                // already committed with 1PC, the stores report that commit in their responses.
-                prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
+                // 1PC cannot span regions. If an earlier attempt has already committed with 1PC, the
+                // stores report that commit in response to an async prewrite or a commit request.
+                prewrite.give_up_one_phase();
             }
             rest.map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
         }
@@ -219,7 +246,7 @@ pub(crate) fn absorb(
             }
             // A scan must retry its whole remaining range, not only this region's part.
             unfinished = Some(match sent {
-                Command::Scan { .. } => command.clone(),
+                Command::Scan { .. } | Command::Count { .. } => command.clone(),
                 _ => sent.clone(),
             });
             Reply::Refused
@@ -236,12 +263,7 @@ pub(crate) fn absorb(
         }
         (Command::Scan { range, limit, .. }, Reply::Pairs(pairs)) => {
             let mut rest = command.clone();
-            let resume_key = match response.left.map(|left| *left) {
-                Some(Command::Get { key, .. }) if range.contains(&key) => Some(key),
-                Some(_) => return Err("the scan resumes outside its range".to_owned()),
-                None => None,
-            };
-            let unread = errors.iter().find_map(key_of).or(resume_key);
+            let unread = first_unread(range, &errors, response.left.as_deref())?;
             let has_more = advance_scan(&mut rest, range, *limit, &pairs, unread.as_ref())?;
             if has_more && unread.is_some() {
                 unfinished = Some(rest);
@@ -249,6 +271,21 @@ pub(crate) fn absorb(
                 next = Some(rest);
             }
             Reply::Pairs(user_pairs(pairs, layout)?)
+        }
+        (Command::Count { range: counted, .. }, reply @ Reply::Counted(_)) => {
+            let Command::Count { range, at } = command else {
+                return Err("got a count for another command".to_owned());
+            };
+            let rest = |start| Command::Count {
+                range: KeyRange { start, ..range.clone() },
+                at: at.clone(),
+            };
+            match first_unread(counted, &errors, response.left.as_deref())? {
+                Some(unread) => unfinished = Some(rest(unread)),
+                None if counted.end != range.end => next = Some(rest(counted.end.clone())),
+                None => {}
+            }
+            reply
         }
         (Command::Lock(_), Reply::Pairs(pairs)) => Reply::Pairs(user_pairs(pairs, layout)?),
         (Command::Prewrite(_), reply @ Reply::Prewritten { .. })
@@ -288,6 +325,21 @@ pub(crate) fn absorb(
     Ok(next)
 }
 
+/// Returns the key at which a lock or a limit of the store has ended a read of `range`. A store
+/// names that key as a get in [`TxnResponse::left`].
+fn first_unread(
+    range: &KeyRange,
+    errors: &[KeyError],
+    left: Option<&Command>,
+) -> Result<Option<Bytes>, String> {
+    let resume_key = match left {
+        Some(Command::Get { key, .. }) if range.contains(key) => Some(key.clone()),
+        Some(_) => return Err("the scan resumes outside its range".to_owned()),
+        None => None,
+    };
+    Ok(errors.iter().find_map(key_of).or(resume_key))
+}
+
 /// Advances `scan` past one page of `pairs`, which was read from `page_range`. `unread` is the
 /// key at which a lock or the store's time limit has ended the page. Returns whether the scan has
 /// more to read.
@@ -295,15 +347,16 @@ fn advance_scan(
     scan: &mut Command,
     page_range: &KeyRange,
     page_size: usize,
-    pairs: &[Pair],
+    pairs: &[VersionedPair],
     unread: Option<&Bytes>,
 ) -> Result<bool, String> {
     let Command::Scan { range, limit, direction, .. } = scan else { return Ok(false) };
+    let keys: Vec<&Bytes> = pairs.iter().map(|pair| &pair.key).collect();
     let Some(unread) = unread else {
-        return raw::after_page((range, limit, *direction), page_range, page_size, pairs);
+        return raw::after_page((range, limit, *direction), page_range, page_size, &keys);
     };
 
-    raw::check_page(page_range, page_size, *direction, pairs)?;
+    raw::check_page(page_range, page_size, *direction, &keys)?;
     *limit -= pairs.len();
     match direction {
         Direction::Forward => range.start = unread.clone(),
@@ -328,6 +381,10 @@ fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
             min_commit_ts: if a.min(b) == TimeStamp::ZERO { TimeStamp::ZERO } else { a.max(b) },
             one_phase_ts: one_phase_ts.max(other),
         },
+        (Reply::Counted(mut a), Reply::Counted(b)) => {
+            a.add(b);
+            Reply::Counted(a)
+        }
         (Reply::Committed(a), Reply::Committed(b)) => Reply::Committed(a.max(b)),
         (
             Reply::Secondaries { mut locks, commit_ts: a },
@@ -358,6 +415,7 @@ fn extend(a: &mut Command, mut b: Command) {
         a.mutations.append(&mut b.mutations);
         a.mutations.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         a.mode = a.mode.min(b.mode);
+        a.for_update_ts = a.for_update_ts.max(b.for_update_ts);
         a.is_retry |= b.is_retry;
     } else if let (Some(a), Some(b)) = (keys_of(a), keys_of(&mut b)) {
         a.append(b);
@@ -375,7 +433,7 @@ fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, Stri
     match &mut command {
         Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => to_user_key(key)?,
         Command::CheckStatus(check) => to_user_key(&mut check.primary)?,
-        Command::Scan { range, .. } => {
+        Command::Scan { range, .. } | Command::Count { range, .. } => {
             to_user_key(&mut range.start)?;
             // The keyspace's end key lacks the keyspace prefix, and maps to an unbounded end.
             range.end = layout.user_key(&range.end).unwrap_or_default();
@@ -406,11 +464,14 @@ fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, Stri
     Ok(command)
 }
 
-fn user_pairs(pairs: Vec<Pair>, layout: KeyLayout) -> Result<Vec<Pair>, String> {
-    pairs
-        .into_iter()
-        .map(|pair| Ok(Pair { key: raw::user_key(&pair.key, layout)?, value: pair.value }))
-        .collect()
+fn user_pairs(
+    mut pairs: Vec<VersionedPair>,
+    layout: KeyLayout,
+) -> Result<Vec<VersionedPair>, String> {
+    for pair in &mut pairs {
+        pair.key = raw::user_key(&pair.key, layout)?;
+    }
+    Ok(pairs)
 }
 
 fn user_lock(lock: Lock, layout: KeyLayout) -> Result<Lock, String> {
@@ -443,7 +504,8 @@ fn user_error(mut error: KeyError, layout: KeyLayout) -> Result<KeyError, String
         KeyError::CommitTooEarly { .. }
         | KeyError::Unknown
         | KeyError::NotPrimary
-        | KeyError::Aborted(_) => {}
+        | KeyError::Aborted(_)
+        | KeyError::Refused { .. } => {}
     }
     Ok(error)
 }
@@ -463,6 +525,18 @@ pub(crate) fn may_be_async(keys: &[Bytes]) -> bool {
         && keys.iter().map(Bytes::len).sum::<usize>() <= limits::CLIENT_ASYNC_COMMIT_BYTES_MAX
 }
 
+/// Returns whether `mutations` fit into the single request of a 1PC.
+pub(super) fn may_be_one_phase(mutations: &[Mutation]) -> bool {
+    let bytes = || mutations.iter().map(mutation_size).sum::<usize>();
+    match mutations.len() {
+        0 => false,
+        1 => true,
+        keys => {
+            keys <= limits::CLIENT_ONE_PHASE_KEYS_MAX && bytes() <= limits::CLIENT_BATCH_BYTES_MAX
+        }
+    }
+}
+
 /// The keys that a command operates on, for error messages.
 pub(crate) enum CommandSubject<'a> {
     Key(&'a Bytes),
@@ -477,7 +551,7 @@ pub(crate) fn subject(command: &Command) -> CommandSubject<'_> {
             CommandSubject::Key(key)
         }
         Command::CheckStatus(check) => CommandSubject::Key(&check.primary),
-        Command::Scan { range, .. } => CommandSubject::Range(range),
+        Command::Scan { range, .. } | Command::Count { range, .. } => CommandSubject::Range(range),
         Command::Prewrite(prewrite) => CommandSubject::Keys(prewrite.mutations.len()),
         Command::Lock(lock) => CommandSubject::Keys(lock.keys.len()),
         Command::BatchGet { keys, .. }

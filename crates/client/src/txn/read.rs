@@ -9,18 +9,18 @@
 //! Invariant: a read returns exactly the data committed at or before its timestamp, regardless of
 //! concurrent transactions.
 
-use std::time::Duration;
+use std::{ops::ControlFlow, time::Duration};
 
-use types::{TimeStamp, limits, marks::mutant};
+use types::{Code, TimeStamp, limits, marks::mutant};
 
 use super::{
-    command::{Command, KeyError, ReadAt, Reply, TxnResponse},
+    command::{Command, Count, KeyError, ReadAt, Reply, TxnResponse},
     machine::{
         Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply, yield_to_newer,
     },
     resolve::{Resolver, ResolverInput, Step},
 };
-use crate::{Error, Result, backoff::BackoffReason, request::Pair};
+use crate::{Error, Result, backoff::BackoffReason, request::VersionedPair};
 
 /// The number of resolution rounds before a scan looks ahead. Ordinary contention needs fewer.
 const ROUNDS_BEFORE_LOOKAHEAD: u32 = 4;
@@ -30,7 +30,12 @@ const ROUNDS_BEFORE_LOOKAHEAD: u32 = 4;
 pub struct Read {
     /// The command for the keys that remain to be read.
     remaining: Option<Command>,
-    pairs: Vec<Pair>,
+    pairs: Vec<VersionedPair>,
+    /// The total size of `pairs`.
+    bytes: usize,
+    /// The size at which a scan ends before its limit, if the store has paused it.
+    bytes_max: usize,
+    count: Count,
     resolver: Option<Resolver>,
     budget: RetryBudget,
     /// The number of consecutive resolution rounds that encountered no live transaction.
@@ -49,6 +54,9 @@ impl Read {
         Read {
             remaining: Some(command),
             pairs: Vec::new(),
+            bytes: 0,
+            bytes_max: usize::MAX,
+            count: Count::default(),
             resolver: None,
             budget,
             rounds: 0,
@@ -57,13 +65,29 @@ impl Read {
         }
     }
 
+    /// Lets a scan end before its limit once its pairs have reached `bytes_max`. The caller must not
+    /// take a result of that size for the end of the range.
+    #[cfg(feature = "driver")]
+    pub(crate) fn ending_at(self, bytes_max: usize) -> Read {
+        Read { bytes_max, ..self }
+    }
+
+    /// Returns the result of a count, once the read has finished.
+    pub(super) fn count(&self) -> Count {
+        self.count
+    }
+
     /// Makes this a read of the prewritten transaction `start_ts`. Like a prewrite, the read then
     /// waits only for older transactions, so that two commits cannot wait for each other.
     pub(super) fn validating(self, start_ts: TimeStamp) -> Read {
         Read { validated_txn: Some(start_ts), ..self }
     }
 
-    fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Result<Vec<Pair>>>> {
+    fn advance(
+        &mut self,
+        now: Duration,
+        input: Input,
+    ) -> Result<Output<Result<Vec<VersionedPair>>>> {
         let event = match input {
             Input::Start => {
                 self.budget.start(now);
@@ -80,11 +104,11 @@ impl Read {
         }
     }
 
-    fn read_remaining(&mut self, now: Duration) -> Result<Output<Result<Vec<Pair>>>> {
+    fn read_remaining(&mut self, now: Duration) -> Result<Output<Result<Vec<VersionedPair>>>> {
         self.is_looking_ahead = false;
         match &self.remaining {
-            Some(command) => self.budget.run(now, command.clone()),
-            None => Ok(Output::Done(Ok(std::mem::take(&mut self.pairs)))),
+            Some(command) if self.bytes < self.bytes_max => self.budget.run(now, command.clone()),
+            _ => Ok(Output::Done(Ok(std::mem::take(&mut self.pairs)))),
         }
     }
 
@@ -92,10 +116,14 @@ impl Read {
         &mut self,
         now: Duration,
         mut response: TxnResponse,
-    ) -> Result<Output<Result<Vec<Pair>>>> {
+    ) -> Result<Output<Result<Vec<VersionedPair>>>> {
         match response.reply {
             Reply::Pairs(_) if self.is_looking_ahead => {}
-            Reply::Pairs(ref mut pairs) => self.pairs.append(pairs),
+            Reply::Pairs(ref mut pairs) => {
+                self.bytes += pairs.iter().map(VersionedPair::size).sum::<usize>();
+                self.pairs.append(pairs);
+            }
+            Reply::Counted(count) => self.count.add(count),
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
@@ -114,6 +142,10 @@ impl Read {
         for error in response.errors {
             match error {
                 KeyError::Locked(lock) => locks.push(*lock),
+                // A read has no locks to lose, so a new transaction would fail in the same way.
+                KeyError::Aborted(reason) => {
+                    return Err(Error::refused(Code::InvalidRequest, reason));
+                }
                 error => return Err(to_client_error(&error, version)),
             }
         }
@@ -152,7 +184,7 @@ impl Read {
         now: Duration,
         mut resolver: Resolver,
         event: ResolverInput,
-    ) -> Result<Output<Result<Vec<Pair>>>> {
+    ) -> Result<Output<Result<Vec<VersionedPair>>>> {
         let output = match resolver.step(event)? {
             Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
@@ -205,20 +237,43 @@ impl Read {
 
     fn read_at(&mut self) -> Option<&mut ReadAt> {
         match self.remaining.as_mut()? {
-            Command::Get { at, .. } | Command::BatchGet { at, .. } | Command::Scan { at, .. } => {
-                Some(at)
-            }
+            Command::Get { at, .. }
+            | Command::BatchGet { at, .. }
+            | Command::Scan { at, .. }
+            | Command::Count { at, .. } => Some(at),
             _ => None,
         }
     }
 }
 
 impl Machine for Read {
-    type Result = Result<Vec<Pair>>;
+    type Result = Result<Vec<VersionedPair>>;
 
-    fn step(&mut self, now: Duration, input: Input) -> Output<Result<Vec<Pair>>> {
+    fn step(&mut self, now: Duration, input: Input) -> Output<Result<Vec<VersionedPair>>> {
         let result = self.advance(now, input);
         self.budget.end_step(now, result).unwrap_or_else(|error: Error| Output::Done(Err(error)))
+    }
+}
+
+/// The state machine for one count.
+#[derive(Debug)]
+pub struct Counting(Read);
+
+impl Counting {
+    /// Creates a count. `command` must be a [`Command::Count`]. `seed` only affects backoff jitter.
+    pub fn new(command: Command, timeout: Duration, seed: u64) -> Counting {
+        Counting(Read::new(command, timeout, seed))
+    }
+}
+
+impl Machine for Counting {
+    type Result = Result<Count>;
+
+    fn step(&mut self, now: Duration, input: Input) -> Output<Result<Count>> {
+        match self.0.step(now, input).nested() {
+            ControlFlow::Continue(result) => Output::Done(result.map(|_| self.0.count)),
+            ControlFlow::Break(output) => output,
+        }
     }
 }
 

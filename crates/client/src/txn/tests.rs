@@ -1,7 +1,10 @@
 //! Tests of the transaction state machines against the mock cluster, whose stores run the real
 //! transaction commands.
 
+mod counters;
+mod expiry;
 mod lost_updates;
+mod ranges;
 mod serializable;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -19,7 +22,7 @@ use crate::{
     Error, KeyLayout,
     call::mock_cluster::{Fault, MockCluster},
     error::Kind,
-    request::{Direction, Pair, StoreError},
+    request::{Direction, Pair, StoreError, VersionedPair},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +59,87 @@ fn commit(
 
 fn must_commit(cluster: &mut MockCluster, txn: &Transaction) -> TimeStamp {
     commit(cluster, txn).unwrap().unwrap().unwrap()
+}
+
+fn begin_serializable(cluster: &mut MockCluster) -> Transaction {
+    Transaction::serializable(cluster.next_timestamp(), CommitMode::OnePhase, cluster.now)
+}
+
+fn validated_commit(txn: &Transaction) -> Commit {
+    Commit::new(txn.commit_plan(), TIMEOUT, 3).validating(txn.read_set())
+}
+
+fn finish(cluster: &mut MockCluster, commit: Running<Commit>) -> Result<Option<TimeStamp>, Error> {
+    let finished = cluster.resume(commit).unwrap();
+    if let Some(cleanup) = finished.then {
+        cluster.command(cleanup, TIMEOUT).unwrap();
+    }
+    finished.result
+}
+
+fn commit_serializable(
+    cluster: &mut MockCluster,
+    txn: &Transaction,
+) -> Result<Option<TimeStamp>, Error> {
+    finish(cluster, Running::new(validated_commit(txn)))
+}
+
+/// Commits a write under snapshot isolation. `None` deletes the key.
+fn write(cluster: &mut MockCluster, key: &'static str, value: Option<&'static str>) {
+    let mut txn = begin(cluster, Locking::Optimistic, CommitMode::OnePhase);
+    match value {
+        Some(value) => txn.put(key.into(), value.into()),
+        None => txn.delete(key.into()),
+    }
+    must_commit(cluster, &txn);
+}
+
+/// Runs a read command.
+fn run(cluster: &mut MockCluster, command: &Command) -> Vec<VersionedPair> {
+    cluster.drive(Read::new(command.clone(), TIMEOUT, 5)).unwrap().unwrap()
+}
+
+fn read_with(cluster: &mut MockCluster, txn: &Transaction, key: &'static str, detail: Detail) {
+    let Lookup::Ask(command) = txn.get(&key.into()) else { panic!("{key} is buffered") };
+    txn.reads().record(&command, &run(cluster, &command), detail);
+}
+
+/// Returns the current pair of `key`.
+fn stored(cluster: &mut MockCluster, key: &'static str) -> Option<VersionedPair> {
+    let at = read::at(cluster.next_timestamp());
+    run(cluster, &Command::Get { key: key.into(), at }).pop()
+}
+
+fn count(cluster: &mut MockCluster, txn: &Transaction, range: &KeyRange) -> u64 {
+    let (command, written) = txn.count(range);
+    let count = cluster.drive(Counting::new(command, TIMEOUT, 5)).unwrap().unwrap();
+    let written = written.map(|command| run(cluster, &command)).unwrap_or_default();
+    txn.on_counted(range, count, &written)
+}
+
+fn add(
+    cluster: &mut MockCluster,
+    txn: &mut Transaction,
+    key: &'static str,
+    delta: i64,
+) -> Result<i64, Error> {
+    if let Some(plan) = txn.add_plan(&key.into()) {
+        run_lock(cluster, txn, plan)?;
+    }
+    txn.add(key.into(), delta, None)
+}
+
+/// Returns a transaction that puts this many keys between "a" and "m".
+fn large_txn(cluster: &mut MockCluster, keys: usize) -> Transaction {
+    let mut txn = begin(cluster, Locking::Optimistic, CommitMode::OnePhase);
+    for number in 0..keys {
+        txn.put(format!("k{number:04}").into(), "new".into());
+    }
+    txn
+}
+
+fn plain(pairs: Vec<VersionedPair>) -> Vec<Pair> {
+    pairs.into_iter().map(Pair::from).collect()
 }
 
 fn scan_at(cluster: &mut MockCluster, version: TimeStamp) -> Vec<(String, String)> {
@@ -154,6 +238,44 @@ fn each_commit_mode_sends_minimal_requests() {
     ");
 }
 
+#[test]
+fn one_phase_commit_is_not_limited_by_the_size_of_an_async_commit() {
+    let most = limits::CLIENT_ONE_PHASE_KEYS_MAX;
+    for (keys, is_one_request) in [(most, true), (most + 1, false)] {
+        let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
+        let txn = large_txn(&mut cluster, keys);
+        must_commit(&mut cluster, &txn);
+        assert_eq!(cluster.log.len() == 1, is_one_request);
+    }
+}
+
+#[test]
+fn large_one_phase_commit_never_falls_back_to_async_commit() {
+    // The primary lock would list no other key, so a resolver would commit the first region alone.
+    let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["k0150"]);
+    let txn = large_txn(&mut cluster, 300);
+    cluster.faults = [Fault::None, Fault::Crash(false)].into();
+    assert!(commit(&mut cluster, &txn).is_none());
+    assert_eq!(cluster.txn_store.locks().len(), 150);
+
+    recover(&mut cluster);
+    assert_eq!(scan(&mut cluster), all_keys_with("old"));
+}
+
+#[test]
+fn collected_history_is_not_a_conflict() {
+    let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
+    let mut txn = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
+    let safe_point = cluster.next_timestamp();
+    cluster.txn_store.gc(Vec::new(), safe_point);
+
+    let get = Command::Get { key: "a".into(), at: read::at(txn.start_ts()) };
+    let read = cluster.drive(Read::new(get, TIMEOUT, 5)).unwrap();
+    for error in [read.unwrap_err(), lock_keys(&mut cluster, &mut txn, &["a"]).unwrap_err()] {
+        assert_eq!((error.code(), error.kind()), (Code::BelowSafePoint, Kind::Refused));
+    }
+}
+
 /// Injects `fault` at each request of a commit in turn. Checks that the commit is atomic, and that
 /// the reported result matches the real outcome. If `is_persistent` is set, all later requests fail
 /// too. Returns the number of runs that reached the fault.
@@ -248,7 +370,7 @@ fn commit_with_all_responses_lost_is_undetermined() {
 
 #[test]
 fn permanent_rejection_is_definite_unless_response_was_lost() {
-    for code in [Code::RoleMissing, Code::KeyModeConflict] {
+    for code in [Code::RoleMissing, Code::KeyModeConflict, Code::BelowSafePoint] {
         let message = "permission denied".to_owned();
         let rejected = Error::Refused { code, message: message.clone() };
         for mode in MODES {
@@ -462,7 +584,8 @@ fn transaction_reads_its_own_writes() {
         let command = txn.scan(&range, limit, direction, false);
         let pairs = cluster.drive(Read::new(command, TIMEOUT, 5)).unwrap().unwrap();
         let pairs = txn.merge_scan(pairs, &range, limit, direction, false);
-        let text = |pair: Pair| format!("{}={}", key_text(&pair.key), key_text(&pair.value));
+        let text =
+            |pair: VersionedPair| format!("{}={}", key_text(&pair.key), key_text(&pair.value));
         pairs.into_iter().map(text).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(found(KeyRange::all(), 9, Direction::Forward), "b=mine m=mine z=old");
@@ -473,7 +596,7 @@ fn transaction_reads_its_own_writes() {
     assert_eq!(txn.get(&"a".into()), Lookup::Known(None));
     assert!(matches!(txn.get(&"z".into()), Lookup::Ask(_)));
     let (known, remaining_read) = txn.batch_get(&["z".into(), "b".into(), "a".into()]);
-    assert_eq!(known, [Pair::new("b", "mine")]);
+    assert_eq!(plain(known), [Pair::new("b", "mine")]);
     assert!(matches!(remaining_read, Some(Command::BatchGet { keys, .. }) if keys == ["z"]));
 }
 
@@ -489,6 +612,14 @@ fn lock_keys(
 ) -> Result<(), Error> {
     let keys = keys.iter().map(|key| Bytes::from(*key));
     let Some(plan) = txn.lock_plan(keys, lock::LockIntent::Values) else { return Ok(()) };
+    run_lock(cluster, txn, plan)
+}
+
+fn run_lock(
+    cluster: &mut MockCluster,
+    txn: &mut Transaction,
+    plan: lock::Plan,
+) -> Result<(), Error> {
     let finished = cluster.drive(Lock::new(plan.clone(), TIMEOUT, 9)).unwrap();
     if let Some(cleanup) = finished.then {
         let _ = cluster.command(cleanup, TIMEOUT);
@@ -597,7 +728,7 @@ fn values_locked_after_write_conflict() -> Vec<Pair> {
     let writer = txn_setting_all_keys(&mut cluster, CommitMode::TwoPhase, "new");
     must_commit(&mut cluster, &writer);
 
-    cluster.resume(locker).unwrap().result.unwrap().pairs
+    plain(cluster.resume(locker).unwrap().result.unwrap().pairs)
 }
 
 #[test]
@@ -713,7 +844,7 @@ enum Operation {
     Idle,
     Reading(Bytes, Running<Read>),
     Locking(Action, lock::Plan, Running<Lock>),
-    Committing(Running<Commit>),
+    Committing(Box<Running<Commit>>),
 }
 
 struct Client {
@@ -822,7 +953,7 @@ impl Client {
             }
             Action::Commit => {
                 let commit = Commit::new(self.txn.commit_plan(), TIMEOUT, 3);
-                self.operation = Operation::Committing(Running::new(commit));
+                self.operation = Operation::Committing(Box::new(Running::new(commit)));
             }
             _ => {}
         }
@@ -987,6 +1118,7 @@ fn leave_locks(cluster: &mut MockCluster, keys: Vec<Bytes>) {
         op: command::Op::Put,
         key,
         value: "new".into(),
+        deadline: None,
         is_locked: false,
     };
     let prewrite = command::Prewrite {
@@ -997,6 +1129,7 @@ fn leave_locks(cluster: &mut MockCluster, keys: Vec<Bytes>) {
         for_update_ts: TimeStamp::ZERO,
         ttl_ms: 60_000,
         min_commit_ts: TimeStamp::ZERO,
+        max_commit_ts: TimeStamp::ZERO,
         mode: CommitMode::TwoPhase,
         secondaries: Vec::new(),
         is_retry: false,
@@ -1019,7 +1152,7 @@ fn short_scan_resolves_locks_in_batches_and_ignores_live_locks_past_its_limit() 
         let scan =
             Command::Scan { range: KeyRange::all(), limit: 2, keys_only: false, direction, at };
         let pairs = cluster.drive(Read::new(scan, TIMEOUT, 5)).unwrap().unwrap();
-        assert_eq!(pairs, [Pair::new(first, "old"), Pair::new("m", "old")]);
+        assert_eq!(plain(pairs), [Pair::new(first, "old"), Pair::new("m", "old")]);
         assert!(cluster.log.len() < 60, "{} requests", cluster.log.len());
         assert_eq!(cluster.txn_store.locks().len(), 1);
     }

@@ -67,7 +67,7 @@ impl Machine for Validation {
                 }
             };
 
-            if let Some(key) = expected.find_change(&pairs) {
+            if let Some(key) = expected.find_change(&pairs, read.count()) {
                 return Output::Done(Err(Error::WriteConflict {
                     start_ts: self.start_ts,
                     conflict_commit_ts: TimeStamp::ZERO,

@@ -4,14 +4,8 @@ use super::*;
 
 const LAYOUTS: [KeyLayout; 2] = [KeyLayout::TxnV1, KeyLayout::TxnV2 { keyspace: 7 }];
 
-fn begin_serializable(cluster: &mut MockCluster) -> Transaction {
-    Transaction::serializable(cluster.next_timestamp(), CommitMode::OnePhase, cluster.now)
-}
-
-fn run_read(cluster: &mut MockCluster, txn: &Transaction, command: Command) -> Vec<Pair> {
-    let pairs = cluster.drive(Read::new(command.clone(), TIMEOUT, 5)).unwrap().unwrap();
-    txn.on_read(&command, &pairs);
-    pairs
+fn run_read(cluster: &mut MockCluster, txn: &Transaction, command: Command) {
+    txn.on_read(&command, &run(cluster, &command));
 }
 
 fn read_key(cluster: &mut MockCluster, txn: &Transaction, key: &'static str) {
@@ -19,40 +13,11 @@ fn read_key(cluster: &mut MockCluster, txn: &Transaction, key: &'static str) {
     run_read(cluster, txn, command);
 }
 
-fn validated_commit(txn: &Transaction) -> Commit {
-    Commit::new(txn.commit_plan(), TIMEOUT, 3).validating(txn.read_set())
-}
-
-fn finish(cluster: &mut MockCluster, commit: Running<Commit>) -> Result<Option<TimeStamp>, Error> {
-    let finished = cluster.resume(commit).unwrap();
-    if let Some(cleanup) = finished.then {
-        cluster.command(cleanup, TIMEOUT).unwrap();
-    }
-    finished.result
-}
-
-fn commit_serializable(
-    cluster: &mut MockCluster,
-    txn: &Transaction,
-) -> Result<Option<TimeStamp>, Error> {
-    finish(cluster, Running::new(validated_commit(txn)))
-}
-
 /// Starts a commit and runs its prewrite.
 fn prewrite(cluster: &mut MockCluster, txn: &Transaction) -> Running<Commit> {
     let mut commit = Running::new(validated_commit(txn));
     assert!(cluster.step(&mut commit).is_none());
     commit
-}
-
-/// Commits a write under snapshot isolation. `None` deletes the key.
-fn write(cluster: &mut MockCluster, key: &'static str, value: Option<&'static str>) {
-    let mut txn = begin(cluster, Locking::Optimistic, CommitMode::OnePhase);
-    match value {
-        Some(value) => txn.put(key.into(), value.into()),
-        None => txn.delete(key.into()),
-    }
-    must_commit(cluster, &txn);
 }
 
 #[test]
