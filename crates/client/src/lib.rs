@@ -45,6 +45,7 @@ mod scan;
 #[cfg(feature = "driver")]
 #[doc(hidden)]
 pub mod shell;
+mod swap;
 pub mod txn;
 pub mod watch;
 
@@ -56,27 +57,27 @@ pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
 pub use keyspace::Keyspace;
 #[doc(hidden)]
-pub use mutants::{FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
+pub use mutants::{EXPIRY_MUTANTS, FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
 #[doc(hidden)]
 pub use raw::chunks;
 #[doc(hidden)]
 pub use region_cache::RegionCache;
 #[doc(inline)]
-pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive};
+pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive, VersionedPair};
 #[doc(hidden)]
 pub use request::{Request, Response};
 pub use scan::ScanOptions;
-pub use types::KeyspaceState;
+pub use swap::{Previous, SwapValue};
+pub use types::{Deadline, KeyspaceState};
 pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
 #[cfg(feature = "driver")]
 pub use ::tls::{Files as CertificateFiles, Security};
 #[cfg(feature = "driver")]
-#[cfg(feature = "driver")]
 #[doc(inline)]
 pub use shell::{
     Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
-    RawExport, RegionInfo, Scanner, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats,
+    RawExport, RegionInfo, Scanner, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Sum,
     Transaction, TxnClient, Watch, WrittenKeys,
 };
 #[cfg(feature = "driver")]

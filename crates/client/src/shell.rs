@@ -83,7 +83,7 @@ use std::{
     hash::BuildHasher as _,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -92,11 +92,11 @@ use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use proto::kvrpcpb;
 use tls::Security;
 use tokio::time::Instant;
-use types::{ApiMode, Cf, ClusterId, KeyMode, TimeStamp, sync::Mutex};
+use types::{ApiMode, Cf, ClusterId, Code, FeatureLevel, KeyMode, TimeStamp, sync::Mutex};
 
 use crate::{
-    AmbiguousWrites, Call, CallOptions, Input, KeyLayout, Output, RegionCache, Request, Response,
-    Result,
+    AmbiguousWrites, Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request,
+    Response, Result,
     raw::{RoutingKey, routing_key},
     request::{Failure, Target},
     txn::Command,
@@ -110,7 +110,7 @@ pub use export::{RawExport, WrittenKeys};
 pub use gc::GcRound;
 pub use raw::RawClient;
 pub use scanner::Scanner;
-pub use txn::{Snapshot, Transaction, TxnClient};
+pub use txn::{Snapshot, Sum, Transaction, TxnClient};
 pub use watch::Watch;
 
 use connections::Connections;
@@ -200,6 +200,9 @@ struct Inner {
     connections: Connections,
     /// The region cache. Locked for one step of a call, never across I/O.
     routes: Mutex<RegionCache>,
+    counters: Mutex<txn::Counters>,
+    /// Whether the cluster is known to store deadlines. A feature level never falls.
+    has_deadlines: AtomicBool,
     call: CallOptions,
     seed: u64,
     calls: AtomicU64,
@@ -215,8 +218,8 @@ impl Client {
     /// on a tokio runtime.
     ///
     /// # Errors
-    /// Returns [`Error::SchedulerUnreachable`](crate::Error::SchedulerUnreachable) if no endpoint responds. Each endpoint is tried
-    /// once, and the error lists every failure. Returns [`Error::Refused`](crate::Error::Refused) if an address is
+    /// Returns [`Error::SchedulerUnreachable`] if no endpoint responds. Each endpoint is tried
+    /// once, and the error lists every failure. Returns [`Error::Refused`] if an address is
     /// invalid, or if the endpoints belong to different clusters.
     pub async fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
@@ -261,6 +264,8 @@ impl Client {
                     security,
                 ),
                 routes: Mutex::new(RegionCache::new()),
+                counters: Mutex::default(),
+                has_deadlines: AtomicBool::new(false),
                 call: options.call,
                 seed: options.seed.unwrap_or_else(random_seed),
                 calls: AtomicU64::new(0),
@@ -351,11 +356,51 @@ impl Client {
     /// Fetches the cluster's current API mode and key mode.
     ///
     /// # Errors
-    /// Returns an error if the scheduler is unreachable. Returns [`Code::Unsupported`](types::Code)
+    /// Returns an error if the scheduler is unreachable. Returns [`Code::Unsupported`]
     /// on [TiKV](Client::is_tikv), whose modes are unknown.
     pub async fn cluster_state(&self) -> Result<ClusterState> {
         let state = self.inner.scheduler.cluster_state().await?;
         state.ok_or_else(|| tikv::not_tinykv(self.cluster_id()))
+    }
+
+    /// Checks that transactional keys can have deadlines. TiKV and older stores would ignore a
+    /// deadline, and keep the key for ever.
+    ///
+    /// # Errors
+    /// Returns [`Code::UpgradeUnfinished`] below feature level 9, and [`Code::Unsupported`] on TiKV.
+    #[doc(hidden)]
+    pub async fn require_deadlines(&self) -> Result<()> {
+        self.require_deadlines_within(self.inner.call.timeout).await
+    }
+
+    fn require_deadlines_within(&self, timeout: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if self.inner.has_deadlines.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            if self.is_tikv() {
+                let message = "cannot set a TTL: TiKV cannot expire transactional keys";
+                return Err(Error::refused(Code::Unsupported, message));
+            }
+
+            // A cluster has no level before its first store has started.
+            let timeout = self.wait_for_scope(timeout).await?;
+            let scheduler = &self.inner.scheduler;
+            let state = scheduler.retry(timeout, || scheduler.get_cluster_state()).await?;
+            let level = FeatureLevel::from_wire(state.feature_level);
+            if level < FeatureLevel::DEADLINES {
+                let message = format!(
+                    "cannot set a TTL on a transactional key: the cluster is at feature level {}, \
+                     and TTLs need level {}",
+                    level.0,
+                    FeatureLevel::DEADLINES.0
+                );
+                return Err(Error::refused(Code::UpgradeUnfinished, message));
+            }
+
+            self.inner.has_deadlines.store(true, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
     /// Returns how many milliseconds new timestamps are ahead of the clocks of the cluster's

@@ -6,8 +6,11 @@ use types::{Bytes, Cf, KeyRange};
 
 use super::{Client, Scanner, scanner::Source, send::Ttls};
 use crate::{
-    CallOptions, Checksum, Direction, Error, Pair, Request, Response, Result, ScanOptions,
-    TimeToLive, call::AmbiguousWrites, request::ttl_secs, scan::Cursor,
+    CallOptions, Checksum, Direction, Error, Pair, Previous, Request, Response, Result,
+    ScanOptions, SwapValue, TimeToLive,
+    call::AmbiguousWrites,
+    request::{copy, ttl_secs},
+    scan::Cursor,
 };
 
 /// A client for raw key-value operations on one column family. Clones are cheap.
@@ -67,8 +70,8 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        match self.run(Request::Get { cf: self.cf, key: key.into() }).await? {
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
+        match self.run(Request::Get { cf: self.cf, key: copy(key) }).await? {
             Response::Value(value) => Ok(value),
             other => Err(unexpected_response(&other)),
         }
@@ -79,11 +82,11 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn batch_get<K: Into<Bytes>>(
+    pub async fn batch_get<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Pair>> {
-        let keys = keys.into_iter().map(Into::into).collect();
+        let keys = keys.into_iter().map(copy).collect();
         match self.run(Request::BatchGet { cf: self.cf, keys }).await? {
             Response::Pairs(pairs) => Ok(pairs),
             other => Err(unexpected_response(&other)),
@@ -94,7 +97,7 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
         self.put_with_ttl(key, value, None).await
     }
 
@@ -105,12 +108,12 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn put_with_ttl(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
         ttl: Option<Duration>,
     ) -> Result<()> {
-        let key = key.into();
-        let value = value.into();
+        let key = copy(key);
+        let value = copy(value);
         self.run_write(Request::Put { cf: self.cf, key, value, ttl_secs: ttl_secs(ttl) }).await
     }
 
@@ -153,19 +156,19 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        self.run_write(Request::Delete { cf: self.cf, key: key.into() }).await
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.run_write(Request::Delete { cf: self.cf, key: copy(key) }).await
     }
 
     /// Deletes `keys`. Keys that do not exist are ignored.
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn batch_delete<K: Into<Bytes>>(
+    pub async fn batch_delete<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<()> {
-        let keys = keys.into_iter().map(Into::into).collect();
+        let keys = keys.into_iter().map(copy).collect();
         self.run_write(Request::BatchDelete { cf: self.cf, keys }).await
     }
 
@@ -174,8 +177,8 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn delete_range(&self, range: KeyRange) -> Result<()> {
-        self.run_write(Request::DeleteRange { cf: self.cf, range }).await
+    pub async fn delete_range(&self, range: impl Into<KeyRange>) -> Result<()> {
+        self.run_write(Request::DeleteRange { cf: self.cf, range: range.into() }).await
     }
 
     /// Returns the first `limit` pairs in `range`, in ascending key order. Each region is read at a
@@ -183,7 +186,7 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn scan(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
+    pub async fn scan(&self, range: impl Into<KeyRange>, limit: usize) -> Result<Vec<Pair>> {
         self.scan_with(range, limit, Direction::Forward, false).await
     }
 
@@ -194,15 +197,35 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn scan_with(
         &self,
-        range: KeyRange,
+        range: impl Into<KeyRange>,
         limit: usize,
         direction: Direction,
         keys_only: bool,
     ) -> Result<Vec<Pair>> {
+        let range = range.into();
         match self.run(Request::Scan { cf: self.cf, range, limit, keys_only, direction }).await? {
             Response::Pairs(pairs) => Ok(pairs),
             other => Err(unexpected_response(&other)),
         }
+    }
+
+    /// Returns the number of keys in `range`. Each region is counted at a different time. In column
+    /// family `default`, the stores send no keys.
+    ///
+    /// # Errors
+    /// See [`RawClient`].
+    pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
+        let range: KeyRange = range.into();
+        if self.cf == Cf::Default {
+            return Ok(self.checksum(range).await?.pairs);
+        }
+
+        let mut scanner = self.scanner(ScanOptions { keys_only: true, ..ScanOptions::new(range) });
+        let mut keys = 0;
+        while let Some(page) = scanner.next_page().await? {
+            keys += page.len() as u64;
+        }
+        Ok(keys)
     }
 
     /// Starts a scan in pages. Each page is read at a different time.
@@ -222,16 +245,18 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn compare_and_swap(
         &self,
-        key: impl Into<Bytes>,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
+        key: impl AsRef<[u8]>,
+        expected: impl SwapValue,
+        new: impl SwapValue,
         ttl: Option<Duration>,
-    ) -> Result<(bool, Option<Bytes>)> {
-        let key = key.into();
+    ) -> Result<(bool, Previous)> {
+        let key = copy(key);
+        let expected = expected.into_value();
+        let new = new.into_value();
         let request =
             Request::CompareAndSwap { cf: self.cf, key, expected, new, ttl_secs: ttl_secs(ttl) };
         match self.run(request).await? {
-            Response::Swapped { swapped, previous } => Ok((swapped, previous)),
+            Response::Swapped { swapped, previous } => Ok((swapped, Previous(previous))),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -240,8 +265,8 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<TimeToLive> {
-        match self.run(Request::Ttl { cf: self.cf, key: key.into() }).await? {
+    pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<TimeToLive> {
+        match self.run(Request::Ttl { cf: self.cf, key: copy(key) }).await? {
             Response::Ttl(ttl) => Ok(ttl),
             other => Err(unexpected_response(&other)),
         }
@@ -251,8 +276,8 @@ impl RawClient {
     ///
     /// # Errors
     /// See [`RawClient`].
-    pub async fn checksum(&self, range: KeyRange) -> Result<Checksum> {
-        match self.run(Request::Checksum { range }).await? {
+    pub async fn checksum(&self, range: impl Into<KeyRange>) -> Result<Checksum> {
+        match self.run(Request::Checksum { range: range.into() }).await? {
             Response::Checksum(sum) => Ok(sum),
             other => Err(unexpected_response(&other)),
         }

@@ -49,9 +49,11 @@ pub(super) async fn to_store(
     ttls: Option<&Ttls>,
     quota: Option<&ScanQuota>,
 ) -> Result<Reply, Failure> {
-    // These callers repeat a scan with fewer pairs if its response is large.
-    let is_bounded =
-        can_shrink(&request) && (quota.is_some() || context.request_source == COPY_SOURCE);
+    // These callers repeat a read with fewer pairs if its response is large.
+    let is_bounded = match &request {
+        Request::Txn(Command::BatchGet { .. }) => quota.is_some(),
+        _ => can_shrink(&request) && (quota.is_some() || context.request_source == COPY_SOURCE),
+    };
     if is_bounded {
         connection = connection.with_response_limit(limits::MESSAGE_BYTES_MAX);
     }

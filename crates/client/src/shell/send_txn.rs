@@ -2,17 +2,20 @@
 //! back.
 
 use proto::kvrpcpb as pb;
-use types::{Bytes, Code, KeyRange, RequestContext, TimeStamp};
+use types::{Bytes, Code, Deadline, KeyRange, RequestContext, TimeStamp, key::successor, limits};
 
 use super::{commands::Connection, send::SendError, wire};
 use crate::{
-    Direction, Pair, Response,
+    Direction, Response, VersionedPair,
     request::StoreError,
     txn::command::{
-        Action, CheckStatus, Command, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt,
-        Reply, TxnResponse,
+        Action, CheckStatus, Command, CommitMode, Count, KeyError, Lock, LockKeys, Op, Prewrite,
+        ReadAt, Reply, TxnResponse,
     },
 };
+
+/// The phrase with which TiKV and stores of 0.5.0 reject a timestamp below the GC safe point.
+const BELOW_SAFE_POINT: &str = "GC life time is shorter than transaction duration";
 
 /// Sends `command` and converts the protobuf response.
 pub(super) async fn exchange(
@@ -28,6 +31,7 @@ pub(super) async fn exchange(
         Command::Scan { range, limit, keys_only, direction, at } => {
             rpc.scan(range, limit, keys_only, direction, at).await
         }
+        Command::Count { range, at } => rpc.count(range, at).await,
         Command::Prewrite(prewrite) => rpc.prewrite(prewrite).await,
         Command::Commit { keys, start_ts, commit_ts, .. } => {
             rpc.commit(keys, start_ts, commit_ts).await
@@ -66,12 +70,13 @@ impl TxnRpc<'_> {
             context: Some(self.context),
             key: key.clone(),
             version: at.version.0,
-            ..pb::GetRequest::default()
+            need_commit_ts: true,
         };
 
         let response = self.store.send(request).await?;
         let errors = response_errors(response.region_error, response.error, self.request_context)?;
-        let pair = (!response.not_found).then(|| Pair { key, value: response.value });
+        let pair = (!response.not_found)
+            .then(|| versioned(key, response.value, response.commit_ts, response.tinykv_deadline));
         Ok(all_or_nothing(errors, Reply::Pairs(pair.into_iter().collect())))
     }
 
@@ -81,7 +86,7 @@ impl TxnRpc<'_> {
             context: Some(self.context),
             keys,
             version: at.version.0,
-            ..pb::BatchGetRequest::default()
+            need_commit_ts: true,
         };
 
         let response = self.store.send(request).await?;
@@ -90,7 +95,8 @@ impl TxnRpc<'_> {
             // Ignore the pairs, because they only repeat the response-level error.
             return Ok(TxnResponse::rejected(errors));
         }
-        Ok(pairs(response.pairs)?)
+        let (pairs, errors) = pairs(response.pairs)?;
+        Ok(TxnResponse { reply: Reply::Pairs(pairs), errors, left: None })
     }
 
     async fn scan(
@@ -116,6 +122,7 @@ impl TxnRpc<'_> {
             key_only: keys_only,
             reverse,
             tinykv_may_end_early: true,
+            tinykv_needs_commit_ts: true,
             ..pb::ScanRequest::default()
         };
 
@@ -125,12 +132,67 @@ impl TxnRpc<'_> {
             return Ok(TxnResponse::rejected(errors));
         }
 
-        let mut page = pairs_before_lock(response.pairs)?;
-        if !response.tinykv_resume_key.is_empty() {
-            // `left` names only the first unread key. The call knows the rest of the range.
-            page.left = Some(Box::new(Command::Get { key: response.tinykv_resume_key, at }));
+        // `left` names only the first unread key. The call knows the rest of the range.
+        let key = response.tinykv_resume_key;
+        let left = (!key.is_empty()).then(|| Box::new(Command::Get { key, at }));
+        let (pairs, errors) = pairs_before_lock(response.pairs)?;
+        Ok(TxnResponse { reply: Reply::Pairs(pairs), errors, left })
+    }
+
+    /// A store that cannot count returns keys instead, so the first request has the limit of a scan.
+    /// If the store has counted, a second request covers the rest of the region.
+    async fn count(mut self, range: KeyRange, at: ReadAt) -> Result<TxnResponse, SendError> {
+        self.context.resolved_locks = at.resolved.iter().map(|ts| ts.0).collect();
+        let page = limits::CLIENT_SCAN_PAGE as u32;
+        let mut count = Count::default();
+        let mut start_key = range.start.clone();
+        let mut limit = page;
+        loop {
+            let request = pb::ScanRequest {
+                context: Some(self.context.clone()),
+                start_key,
+                end_key: range.end.clone(),
+                limit,
+                version: at.version.0,
+                key_only: true,
+                tinykv_may_end_early: true,
+                tinykv_may_count: true,
+                ..pb::ScanRequest::default()
+            };
+
+            let response = self.store.send(request).await?;
+            let errors =
+                response_errors(response.region_error, response.error, self.request_context)?;
+            if !errors.is_empty() {
+                return Ok(TxnResponse::rejected(errors));
+            }
+
+            let deadline = Deadline::from_wire(response.tinykv_count_deadline);
+            count.add(Count { keys: response.tinykv_count, deadline });
+            let (pairs, errors) = pairs_before_lock(response.pairs)?;
+            for pair in &pairs {
+                count.add(Count { keys: 1, deadline: pair.deadline });
+            }
+
+            let resume_key = match pairs.last() {
+                Some(last) if pairs.len() == limit as usize => Some(successor(&last.key)),
+                _ => Some(response.tinykv_resume_key).filter(|key| !key.is_empty()),
+            };
+            match resume_key.filter(|key| range.end.is_empty() || *key < range.end) {
+                Some(key)
+                    if limit == page
+                        && response.tinykv_count == u64::from(page)
+                        && errors.is_empty() =>
+                {
+                    start_key = key;
+                    limit = u32::MAX;
+                }
+                resume_key => {
+                    let left = resume_key.map(|key| Box::new(Command::Get { key, at }));
+                    return Ok(TxnResponse { reply: Reply::Counted(count), errors, left });
+                }
+            }
         }
-        Ok(page)
     }
 
     async fn prewrite(self, prewrite: Prewrite) -> Result<TxnResponse, SendError> {
@@ -200,9 +262,21 @@ impl TxnRpc<'_> {
             let what = format!("got {} values for {} keys", response.values.len(), keys.len());
             return Err(StoreError::Nonsense(what).into());
         }
-        let pairs = keys.into_iter().zip(response.values).map(|(key, value)| Pair { key, value });
-        let found = pairs.zip(response.not_founds).filter(|(_, not_found)| !not_found);
-        Ok(TxnResponse::ok(Reply::Pairs(found.map(|(pair, _)| pair).collect())))
+
+        // Other servers send neither versions nor deadlines.
+        let mut versions = response.tinykv_commit_timestamps.into_iter();
+        let mut deadlines = response.tinykv_deadlines.into_iter();
+        let mut pairs = Vec::new();
+        for ((key, value), not_found) in
+            keys.into_iter().zip(response.values).zip(response.not_founds)
+        {
+            let version = versions.next().unwrap_or(0);
+            let deadline = deadlines.next().unwrap_or(0);
+            if !not_found {
+                pairs.push(versioned(key, value, version, deadline));
+            }
+        }
+        Ok(TxnResponse::ok(Reply::Pairs(pairs)))
     }
 
     async fn unlock(
@@ -315,7 +389,14 @@ fn fair_lock_response(
             return Err(StoreError::Nonsense("lock failed without a key error".to_owned()));
         }
     };
-    let pair = result.existence.then(|| Pair::new(key.clone(), result.value.clone()));
+    let pair = result.existence.then(|| {
+        versioned(
+            key.clone(),
+            result.value.clone(),
+            result.tinykv_commit_ts,
+            result.tinykv_deadline,
+        )
+    });
     Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pair.into_iter().collect())) })
 }
 
@@ -327,7 +408,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         if is_locked {
             PessimisticAction::DoPessimisticCheck
         } else {
-            PessimisticAction::SkipPessimisticCheck
+            PessimisticAction::DoConstraintCheck
         }
     };
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
@@ -337,6 +418,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         Vec::new()
     };
 
+    let use_async_commit = prewrite.allows_async();
     let constraint =
         prewrite.constrained_index().map(|index| pb::prewrite_request::ForUpdateTsConstraint {
             index: index as u32,
@@ -353,6 +435,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         .into(),
         key: mutation.key,
         value: mutation.value,
+        tinykv_deadline: Deadline::to_wire(mutation.deadline),
         ..pb::Mutation::default()
     });
 
@@ -366,7 +449,8 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         txn_size: prewrite.size,
         for_update_ts: prewrite.for_update_ts.0,
         min_commit_ts: prewrite.min_commit_ts.0,
-        use_async_commit: prewrite.mode != CommitMode::TwoPhase,
+        max_commit_ts: prewrite.max_commit_ts.0,
+        use_async_commit,
         secondaries: prewrite.secondaries,
         try_one_pc: prewrite.mode == CommitMode::OnePhase,
         for_update_ts_constraints: constraint.into_iter().collect(),
@@ -483,6 +567,9 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
         // tinykv servers include an error code when the rejection is unrelated to a key.
         match Code::split(&error.abort) {
             (Some(code), message) => return Err(StoreError::Refused { code, message }),
+            (None, message) if message.contains(BELOW_SAFE_POINT) => {
+                return Err(StoreError::Refused { code: Code::BelowSafePoint, message });
+            }
             (None, message) => KeyError::Aborted(message),
         }
     } else if error.retryable.contains("TxnLockNotFound") {
@@ -520,28 +607,33 @@ fn lock(info: pb::LockInfo) -> Lock {
     }
 }
 
+fn versioned(key: Bytes, value: Bytes, commit_ts: u64, deadline: u64) -> VersionedPair {
+    let deadline = Deadline::from_wire(deadline);
+    VersionedPair { key, value, version: TimeStamp(commit_ts), deadline }
+}
+
 /// Separates the pairs of a read response from its per-key errors, such as locks.
-fn pairs(pairs: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
-    let mut found = Vec::new();
+fn pairs(pairs: Vec<pb::KvPair>) -> Result<(Vec<VersionedPair>, Vec<KeyError>), StoreError> {
+    let mut found = Vec::with_capacity(pairs.len());
     let mut errors = Vec::new();
-    for pair in pairs {
-        match pair.error {
-            None => found.push(Pair { key: pair.key, value: pair.value }),
-            Some(error) => errors.push(with_key(key_error(*error)?, pair.key)),
+    for pb::KvPair { error, key, value, commit_ts, tinykv_deadline } in pairs {
+        match error {
+            None => found.push(versioned(key, value, commit_ts, tinykv_deadline)),
+            Some(error) => errors.push(with_key(key_error(*error)?, key)),
         }
     }
-    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(found)) })
+    Ok((found, errors))
 }
 
 /// Returns the pairs before the first lock, along with all locks. The scan resumes at the first
 /// lock.
-fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
+fn pairs_before_lock(
+    all: Vec<pb::KvPair>,
+) -> Result<(Vec<VersionedPair>, Vec<KeyError>), StoreError> {
     let before = all.iter().take_while(|pair| pair.error.is_none()).count();
-    let mut txn_response = pairs(all)?;
-    if let Reply::Pairs(found) = &mut txn_response.reply {
-        found.truncate(before);
-    }
-    Ok(txn_response)
+    let (mut found, errors) = pairs(all)?;
+    found.truncate(before);
+    Ok((found, errors))
 }
 
 /// Fills in the key of a lock if the store left it empty. Some stores set the key only in the
@@ -572,14 +664,11 @@ mod tests {
     #[test]
     fn scan_stops_at_first_lock_and_batch_get_skips_locks() {
         let all = || vec![pair("a"), locked("b"), pair("c"), locked("d")];
-        let keys = |txn_response: &TxnResponse| match &txn_response.reply {
-            Reply::Pairs(pairs) => pairs.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>(),
-            other => panic!("{other:?}"),
+        let keys = |(pairs, errors): (Vec<VersionedPair>, Vec<KeyError>)| {
+            (pairs.into_iter().map(|pair| pair.key).collect::<Vec<_>>(), errors.len())
         };
-        let scan = pairs_before_lock(all()).unwrap();
-        assert_eq!((keys(&scan), scan.errors.len()), (vec!["a".into()], 2));
-        let batch = pairs(all()).unwrap();
-        assert_eq!((keys(&batch), batch.errors.len()), (vec!["a".into(), "c".into()], 2));
+        assert_eq!(keys(pairs_before_lock(all()).unwrap()), (vec!["a".into()], 2));
+        assert_eq!(keys(pairs(all()).unwrap()), (vec!["a".into(), "c".into()], 2));
     }
 
     #[test]
@@ -612,6 +701,13 @@ mod tests {
             })
         );
         assert_eq!(key_error(abort("txn aborted")), Ok(KeyError::Aborted("txn aborted".into())));
+        assert_eq!(
+            key_error(abort(BELOW_SAFE_POINT)),
+            Err(StoreError::Refused {
+                code: Code::BelowSafePoint,
+                message: BELOW_SAFE_POINT.into()
+            })
+        );
 
         let missing = pb::KeyError {
             retryable: "no lock".into(),

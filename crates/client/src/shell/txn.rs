@@ -1,35 +1,50 @@
 //! The transactional API.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `txn.rs` | [`TxnClient`], which begins transactions and drives their state machines |
+//! | `transaction.rs` | [`Transaction`] |
+//! | `snapshot.rs` | [`Snapshot`] |
+//! | `single.rs` | the calls that are a whole transaction |
+//! | `counter.rs` | additions that share a transaction |
+//! | `cancel.rs` | releasing the locks of cancelled calls |
 
 mod cancel;
+mod counter;
+mod single;
+mod snapshot;
+mod transaction;
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use proto::pdpb;
 use tokio::{runtime::Handle, task::JoinHandle};
-use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
+use types::{TimeStamp, barrier::BarrierName, sync::Mutex};
 
-use super::{Client, Scanner, gc_barrier::Protection, scanner::Source, wire};
+use super::Client;
 use crate::{
-    CallOptions, Direction, Error, Kind, Pair, Request, Response, Result, ScanOptions,
+    CallOptions, Error, Request, Response, Result, VersionedPair,
     backoff::{Backoff, BackoffReason},
-    scan::Cursor,
     txn::{
-        Command, Commit, CommitMode, HeartBeat, Input, Locking, Lookup, Machine, Output, Read,
-        Transaction as Core, TxnResponse, lock::LockIntent, read, transaction::Reads,
+        Command, CommitMode, Counting, Input, Locking, Machine, Output, Read, Transaction as Core,
+        TxnResponse, command::Count,
     },
 };
 
-/// The time limit for reporting a conflict. [`TxnClient::idle`] waits for the report.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) use counter::Counters;
+pub use counter::Sum;
+pub use snapshot::Snapshot;
+pub use transaction::Transaction;
 
 /// A client for running transactions. Clones are cheap.
 ///
 /// Transactions are atomic, and read the data as of their start timestamp. [`begin`](TxnClient::begin)
 /// starts a serializable transaction. The [optimistic](TxnClient::begin_optimistic) and
 /// [pessimistic](TxnClient::begin_pessimistic) ones use snapshot isolation, which permits write skew.
+/// Calls such as [`put`](TxnClient::put) and [`add`](TxnClient::add) are a transaction of their own.
 ///
-/// After an error of kind [`Kind::Conflict`], retrying in a new transaction may succeed. After
+/// After an error of kind [`Conflict`](crate::Kind::Conflict), retrying in a new transaction may succeed. After
 /// [`Error::Undetermined`], the transaction may have committed. After any other error, the
 /// transaction has not committed.
 #[derive(Clone, Debug)]
@@ -73,7 +88,7 @@ impl TxnClient {
     /// Returns an error if the scheduler is unreachable.
     pub async fn begin(&self) -> Result<Transaction> {
         let start_ts = self.timestamp().await?;
-        Ok(self.open(Core::serializable(start_ts, self.mode, self.now())))
+        Ok(Transaction::open(self, Core::serializable(start_ts, self.mode, self.now())))
     }
 
     /// The same as [`TxnClient::begin`], for code that states its isolation level.
@@ -106,8 +121,9 @@ impl TxnClient {
         self.begin_with(Locking::Pessimistic).await
     }
 
-    /// Runs `body` in a serializable transaction and commits it. After a conflict, runs a clone of
-    /// `body` in a new transaction. `body` should therefore have no other side effects.
+    /// Runs `body` in a serializable transaction and commits it. After a conflict in the commit or in
+    /// an [`add`](Transaction::add), runs a clone of `body` in a new transaction. `body` should
+    /// therefore have no other side effects.
     ///
     /// # Errors
     /// Returns the error of `body`, and writes nothing in that case. Returns the last conflict once
@@ -126,18 +142,44 @@ impl TxnClient {
         // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if `body` borrows.
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
-        let deadline = self.now().saturating_add(self.options.timeout);
-        let mut backoff = Backoff::new(self.client.next_seed());
+        Ok(self.run_with_retries(body).await?.0)
+    }
+
+    /// Like [`TxnClient::transaction`], but also returns the commit timestamp, which is the version
+    /// of the written keys. It is `None` if nothing was written or locked.
+    pub async fn transaction_with_ts<T>(
+        &self,
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T> + Clone,
+    ) -> Result<(T, Option<TimeStamp>)> {
+        self.run_with_retries(body).await
+    }
+
+    async fn run_with_retries<T, E: From<Error>>(
+        &self,
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<(T, Option<TimeStamp>), E> {
+        let mut retries = Retries::new(self);
         loop {
             let mut txn = self.begin().await?;
-            let value = body.clone()(&mut txn).await?;
-            let Err(error) = txn.commit().await else { return Ok(value) };
 
-            let pause = backoff.next(BackoffReason::Conflict);
-            if error.kind() != Kind::Conflict || self.now() + pause >= deadline {
-                return Err(error.into());
+            // The error type of `body` is opaque, so the transaction remembers a conflict. The error
+            // itself must not outlive this statement, or the future would need `E: Send`.
+            let value = match body.clone()(&mut txn).await {
+                Ok(value) => Some(value),
+                Err(_) if txn.has_lock_conflict && retries.has_time() => None,
+                Err(error) => return Err(error),
+            };
+
+            if let Some(value) = value {
+                match txn.commit().await {
+                    Ok(commit_ts) => return Ok((value, commit_ts)),
+                    Err(error) if error.is_conflict() && retries.has_time() => {}
+                    Err(error) => return Err(error.into()),
+                }
+            } else {
+                txn.rollback();
             }
-            tokio::time::sleep(pause).await;
+            retries.back_off().await;
         }
     }
 
@@ -207,19 +249,7 @@ impl TxnClient {
 
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {
         let start_ts = self.timestamp().await?;
-        Ok(self.open(Core::new(start_ts, locking, self.mode, self.now())))
-    }
-
-    fn open(&self, core: Core) -> Transaction {
-        let _protection = self.client.inner.gc_barrier.protect(core.start_ts());
-        Transaction {
-            txns: self.clone(),
-            core,
-            heart_beat: None,
-            lock_turn: None,
-            has_ended: false,
-            _protection,
-        }
+        Ok(Transaction::open(self, Core::new(start_ts, locking, self.mode, self.now())))
     }
 
     /// Returns a read-only snapshot of the data committed at or before `version`.
@@ -227,11 +257,11 @@ impl TxnClient {
     /// Within a second, the snapshot starts to hold garbage collection (GC) back. It does so until
     /// the snapshot and all its clones are dropped.
     ///
-    /// If `version` is below the GC safe point, reads may fail or miss data. If `version` is in the
-    /// future, a read forces later async commits to use a commit timestamp above `version`.
+    /// If `version` is below the GC safe point, reads fail with
+    /// [`BelowSafePoint`](types::Code::BelowSafePoint). If `version` is in the future, a read fails, or
+    /// forces later commits to use a timestamp above it. See [`TxnClient::check_not_future`].
     pub fn snapshot(&self, version: TimeStamp) -> Snapshot {
-        let _protection = Arc::new(self.client.inner.gc_barrier.protect(version));
-        Snapshot { txns: self.clone(), version, _protection }
+        Snapshot::open(self, version)
     }
 
     /// Fetches a timestamp from the TSO, for example to take a [`snapshot`](TxnClient::snapshot) of
@@ -287,9 +317,22 @@ impl TxnClient {
         self.client.inner.epoch.elapsed()
     }
 
-    pub(super) fn read(&self, command: Command) -> BoxFuture<'_, Result<Vec<Pair>>> {
-        let seed = self.client.next_seed();
-        Box::pin(self.drive(Read::new(command, self.options.timeout, seed)))
+    fn read(&self, command: Command) -> BoxFuture<'_, Result<Vec<VersionedPair>>> {
+        self.read_up_to(command, usize::MAX)
+    }
+
+    /// Runs a read. A scan may end before its limit once it has `bytes_max`.
+    pub(super) fn read_up_to(
+        &self,
+        command: Command,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<Vec<VersionedPair>>> {
+        let read = Read::new(command, self.options.timeout, self.client.next_seed());
+        Box::pin(self.drive(read.ending_at(bytes_max)))
+    }
+
+    fn read_count(&self, command: Command) -> BoxFuture<'_, Result<Count>> {
+        Box::pin(self.drive(Counting::new(command, self.options.timeout, self.client.next_seed())))
     }
 
     /// Drives a state machine to completion.
@@ -319,6 +362,33 @@ impl TxnClient {
     }
 }
 
+/// The pauses between the attempts of a transaction that conflicts.
+struct Retries<'a> {
+    txns: &'a TxnClient,
+    deadline: Duration,
+    backoff: Backoff,
+    next_pause: Duration,
+}
+
+impl Retries<'_> {
+    fn new(txns: &TxnClient) -> Retries<'_> {
+        let deadline = txns.now().saturating_add(txns.options.timeout);
+        let mut backoff = Backoff::new(txns.client.next_seed());
+        let next_pause = backoff.next(BackoffReason::Conflict);
+        Retries { txns, deadline, backoff, next_pause }
+    }
+
+    /// Returns whether another attempt would start before the timeout.
+    fn has_time(&self) -> bool {
+        self.txns.now() + self.next_pause < self.deadline
+    }
+
+    async fn back_off(&mut self) {
+        tokio::time::sleep(self.next_pause).await;
+        self.next_pause = self.backoff.next(BackoffReason::Conflict);
+    }
+}
+
 /// Extracts the transactional response. Any other response type would be a bug in `raw::Merge`.
 fn into_txn_response(response: Response) -> Result<TxnResponse> {
     match response {
@@ -326,442 +396,6 @@ fn into_txn_response(response: Response) -> Result<TxnResponse> {
         other => {
             let what = format!("{other:?}");
             Err(Error::BadAnswer { who: "this client".to_owned(), what })
-        }
-    }
-}
-
-/// A read-only view of the data at one timestamp.
-#[derive(Clone, Debug)]
-pub struct Snapshot {
-    txns: TxnClient,
-    version: TimeStamp,
-    _protection: Arc<Protection>,
-}
-
-impl Snapshot {
-    /// Returns the snapshot's timestamp.
-    pub fn version(&self) -> TimeStamp {
-        self.version
-    }
-
-    /// Returns the value of `key`, or `None` if the key does not exist in the snapshot.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        let command = Command::Get { key: key.into(), at: read::at(self.version) };
-        Ok(self.txns.read(command).await?.pop().map(|pair| pair.value))
-    }
-
-    /// Reads `keys` and returns their pairs, in the order of `keys`. Keys that do not exist in the
-    /// snapshot are omitted.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn batch_get<K: Into<Bytes>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<Vec<Pair>> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let at = read::at(self.version);
-        let found = self.txns.read(Command::BatchGet { keys: sorted_set(&keys), at }).await?;
-        Ok(in_order(&keys, found))
-    }
-
-    /// Returns the first `limit` pairs in `range`, in ascending key order.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn scan(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
-        self.scan_with(range, limit, Direction::Forward, false).await
-    }
-
-    /// Scans like [`Snapshot::scan`], but in the given `direction`. Omits the values if `keys_only`
-    /// is set.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn scan_with(
-        &self,
-        range: KeyRange,
-        limit: usize,
-        direction: Direction,
-        keys_only: bool,
-    ) -> Result<Vec<Pair>> {
-        let at = read::at(self.version);
-        self.txns.read(Command::Scan { range, limit, keys_only, direction, at }).await
-    }
-
-    /// Starts a scan in pages. It keeps the snapshot alive until it ends.
-    pub fn scanner(&self, options: ScanOptions) -> Scanner {
-        let _protection = Arc::clone(&self._protection);
-        let source = Source::Snapshot { version: self.version, _protection };
-        let cursor = Cursor::new(options, Default::default());
-        Scanner::new(&self.txns.client, self.txns.options, source, cursor)
-    }
-}
-
-fn sorted_set(keys: &[Bytes]) -> Vec<Bytes> {
-    let mut sorted = keys.to_vec();
-    sorted.sort_unstable();
-    sorted.dedup();
-    sorted
-}
-
-/// Arranges the `found` pairs in the order of `keys`.
-fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
-    found.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    let pair = |key: &Bytes| {
-        let at = found.binary_search_by(|pair| pair.key.cmp(key)).ok()?;
-        found.get(at).cloned()
-    };
-    keys.iter().filter_map(pair).collect()
-}
-
-/// An active transaction. It holds garbage collection back for as long as it is open.
-///
-/// Dropping a transaction rolls it back. Dropping the future of a call that locks keys leaves the
-/// transaction unchanged, and releases those keys in the background.
-#[derive(Debug)]
-pub struct Transaction {
-    txns: TxnClient,
-    core: Core,
-    /// The task that extends the TTL of the transaction's locks.
-    heart_beat: Option<JoinHandle<()>>,
-    /// Held by a pessimistic lock request, which can outlive its caller.
-    lock_turn: Option<Arc<tokio::sync::Mutex<()>>>,
-    /// Whether a commit has taken over the locks.
-    has_ended: bool,
-    _protection: Protection,
-}
-
-impl Drop for Transaction {
-    fn drop(&mut self) {
-        self.stop_heart_beat();
-        if !self.has_ended {
-            self.txns.spawn_cleanup(self.core.rollback());
-        }
-    }
-}
-
-impl Transaction {
-    /// Returns the start timestamp, which identifies the transaction. Reads see the data committed
-    /// at or before this timestamp.
-    pub fn start_ts(&self) -> TimeStamp {
-        self.core.start_ts()
-    }
-
-    /// Makes the commit validate all later reads, as a [serializable](TxnClient::begin)
-    /// transaction does. A function that relies on this isolation can then run in any transaction.
-    pub fn make_serializable(&mut self) {
-        self.core.make_serializable();
-    }
-
-    /// Returns the value of `key`, or `None` if the key does not exist. The read sees this
-    /// transaction's own writes, and the data committed at or before the start timestamp.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        match self.core.get(&key.into()) {
-            Lookup::Known(value) => Ok(value),
-            Lookup::Ask(command) => Ok(self.read(command).await?.pop().map(|pair| pair.value)),
-        }
-    }
-
-    /// Reads `keys` and returns their pairs, in the order of `keys`. Keys that do not exist are
-    /// omitted.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn batch_get<K: Into<Bytes>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<Vec<Pair>> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let (mut found, remaining_read) = self.core.batch_get(&keys);
-        if let Some(command) = remaining_read {
-            found.extend(self.read(command).await?);
-        }
-        Ok(in_order(&keys, found))
-    }
-
-    /// Returns the first `limit` pairs in `range`, in ascending key order.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn scan(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
-        self.scan_with(range, limit, Direction::Forward, false).await
-    }
-
-    /// Returns the last `limit` pairs in `range`, in descending key order.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn scan_reverse(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
-        self.scan_with(range, limit, Direction::Reverse, false).await
-    }
-
-    /// Scans like [`Transaction::scan`], but in the given `direction`. Omits the values if
-    /// `keys_only` is set.
-    ///
-    /// # Errors
-    /// Returns an error if the read fails or times out.
-    pub async fn scan_with(
-        &self,
-        range: KeyRange,
-        limit: usize,
-        direction: Direction,
-        keys_only: bool,
-    ) -> Result<Vec<Pair>> {
-        self.scanner(ScanOptions::at_once(range, limit, direction, keys_only)).collect().await
-    }
-
-    /// Starts a scan in pages, which sees the transaction as of this call. The transaction can keep
-    /// writing, but the scan does not see those writes.
-    pub fn scanner(&self, options: ScanOptions) -> Scanner {
-        self.recording_scanner(options, Reads::record)
-    }
-
-    fn recording_scanner(
-        &self,
-        options: ScanOptions,
-        record: fn(&Reads, &Command, &[Pair]),
-    ) -> Scanner {
-        let reads = Arc::downgrade(self.core.reads());
-        let source = Source::Txn { version: self.start_ts(), reads, record };
-        Scanner::new(&self.txns.client, self.txns.options, source, self.core.cursor(options))
-    }
-
-    /// Reads from the snapshot. The transaction records the read if its mode needs that.
-    async fn read(&self, command: Command) -> Result<Vec<Pair>> {
-        let pairs = self.txns.read(command.clone()).await?;
-        self.core.on_read(&command, &pairs);
-        Ok(pairs)
-    }
-
-    /// Sets `key` to `value`. A pessimistic transaction locks the key first.
-    ///
-    /// # Errors
-    /// Returns an error if the key cannot be locked. The transaction is then unchanged.
-    pub async fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        let key = key.into();
-        self.lock([key.clone()], LockIntent::Nothing).await?;
-        self.core.put(key, value.into());
-        Ok(())
-    }
-
-    /// Sets `key` to `value` if the key does not exist yet. A pessimistic transaction checks for
-    /// the key immediately. An optimistic transaction checks at commit.
-    ///
-    /// # Errors
-    /// Returns [`Error::KeyExists`] if the key exists, or another error if the key cannot be
-    /// locked. The transaction is then unchanged.
-    pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        let key = key.into();
-        if self.core.locking() == Locking::Pessimistic {
-            match self.core.locked_value(&key) {
-                Some(None) => self.lock([key.clone()], LockIntent::Nothing).await?,
-                Some(Some(_)) => return Err(Error::KeyExists { key }),
-                None => self.lock([key.clone()], LockIntent::Absence).await?,
-            }
-        }
-        self.core.insert(key, value.into())
-    }
-
-    /// Deletes `key` if it exists. A pessimistic transaction locks the key first.
-    ///
-    /// # Errors
-    /// Returns an error if the key cannot be locked. The transaction is then unchanged.
-    pub async fn delete(&mut self, key: impl Into<Bytes>) -> Result<()> {
-        let key = key.into();
-        self.lock([key.clone()], LockIntent::Nothing).await?;
-        self.core.delete(key);
-        Ok(())
-    }
-
-    /// Deletes the keys that a scan of `range` returns, and returns their number. Only a
-    /// serializable transaction conflicts with a concurrent insert into the range.
-    ///
-    /// # Errors
-    /// Returns an error if the keys cannot be read or locked. The transaction is then unchanged.
-    pub async fn delete_range(&mut self, range: KeyRange) -> Result<usize> {
-        let options = ScanOptions::at_once(range, usize::MAX, Direction::Forward, true);
-        let pairs = self.recording_scanner(options, Reads::record_hidden).collect().await?;
-        let keys: Vec<Bytes> = pairs.into_iter().map(|pair| pair.key).collect();
-        self.lock(keys.clone(), LockIntent::Nothing).await?;
-
-        let count = keys.len();
-        for key in keys {
-            self.core.delete(key);
-        }
-        Ok(count)
-    }
-
-    /// Protects `keys` against concurrent writes until the commit. A pessimistic transaction locks
-    /// the keys immediately. An optimistic transaction fails at commit if another transaction has
-    /// written any of the keys.
-    ///
-    /// # Errors
-    /// Returns an error if the keys cannot be locked. The transaction is then unchanged.
-    pub async fn lock_keys<K: Into<Bytes>>(
-        &mut self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<()> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        match self.core.locking() {
-            Locking::Optimistic => self.core.lock_at_commit(keys),
-            Locking::Pessimistic => self.lock(keys, LockIntent::Nothing).await?,
-        }
-        Ok(())
-    }
-
-    /// Reads `key` and protects it against concurrent writes until the commit. A pessimistic
-    /// transaction reads the latest value. An optimistic transaction reads the value at its start
-    /// timestamp.
-    ///
-    /// # Errors
-    /// Returns an error if the key cannot be locked or read. The transaction is then unchanged.
-    pub async fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        let key = key.into();
-        if self.core.locking() == Locking::Optimistic {
-            let value = self.get(key.clone()).await?;
-            self.core.lock_at_commit([key]);
-            return Ok(value);
-        }
-        if self.core.locked_value(&key).is_none() {
-            self.lock([key.clone()], LockIntent::Values).await?;
-        }
-        Ok(self.core.locked_value(&key).flatten())
-    }
-
-    /// Reads and protects `keys` like [`Transaction::get_for_update`]. Returns the pairs that
-    /// exist, in the order of `keys`. A pessimistic transaction locks all keys in one batch.
-    ///
-    /// # Errors
-    /// Returns an error if the keys cannot be locked or read. The transaction is then unchanged.
-    pub async fn batch_get_for_update<K: Into<Bytes>>(
-        &mut self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<Vec<Pair>> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        if self.core.locking() == Locking::Optimistic {
-            let found = self.batch_get(keys.iter().cloned()).await?;
-            self.core.lock_at_commit(keys);
-            return Ok(found);
-        }
-        self.lock(keys.iter().cloned(), LockIntent::Values).await?;
-        let pair =
-            |key: &Bytes| Some(Pair::new(key.clone(), self.core.locked_value(key).flatten()?));
-        Ok(keys.iter().filter_map(pair).collect())
-    }
-
-    async fn lock(
-        &mut self,
-        keys: impl IntoIterator<Item = Bytes>,
-        intent: LockIntent,
-    ) -> Result<()> {
-        if self.core.locking() == Locking::Optimistic {
-            return Ok(());
-        }
-        let keys = keys.into_iter().collect();
-        self.lock_pessimistically(keys, intent).await
-    }
-
-    fn lock_pessimistically(
-        &mut self,
-        keys: Vec<Bytes>,
-        intent: LockIntent,
-    ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let Some(plan) = self.core.lock_plan(keys, intent) else {
-                return Ok(());
-            };
-            let turn = Arc::clone(self.lock_turn.get_or_insert_default()).lock_owned().await;
-            let locked = self.txns.lock(plan.clone(), turn).await;
-            self.report_changed_read(locked.as_ref().err());
-            self.core.on_locked(plan, locked?);
-
-            self.start_heart_beat(self.core.heart_beat());
-            Ok(())
-        })
-    }
-
-    fn start_heart_beat(&mut self, machine: Option<HeartBeat>) {
-        if self.heart_beat.is_none()
-            && let Some(machine) = machine
-        {
-            let txns = self.txns.clone();
-            self.heart_beat = Some(tokio::spawn(async move { txns.drive(machine).await }));
-        }
-    }
-
-    fn stop_heart_beat(&mut self) {
-        if let Some(task) = self.heart_beat.take() {
-            task.abort();
-        }
-    }
-
-    /// Commits the transaction and returns the commit timestamp. The writes are visible to reads at
-    /// or after that timestamp. Returns `None` if nothing was written or locked.
-    ///
-    /// If the future is dropped, the outcome is unknown. The commit then finishes in the
-    /// background, so that it leaves no locks.
-    ///
-    /// # Errors
-    /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
-    /// error, the transaction has not committed and never will.
-    pub async fn commit(self) -> Result<Option<TimeStamp>> {
-        self.txns.clone().run_to_end(|_| self.run_commit()).await
-    }
-
-    fn run_commit(mut self) -> BoxFuture<'static, Result<Option<TimeStamp>>> {
-        Box::pin(async move {
-            self.has_ended = true;
-            let timeout = self.txns.options.timeout;
-            let seed = self.txns.client.next_seed();
-            let commit = Commit::new(self.core.commit_plan(), timeout, seed)
-                .validating(self.core.read_set());
-
-            self.start_heart_beat(commit.heart_beat());
-            let finished = self.txns.drive(commit).await;
-            self.stop_heart_beat();
-            self.txns.spawn_cleanup(finished.then);
-            self.report_changed_read(finished.result.as_ref().err());
-            finished.result
-        })
-    }
-
-    /// Only a changed read has no conflict timestamp. The stores count the other conflicts.
-    fn report_changed_read(&self, error: Option<&Error>) {
-        if let Some(Error::WriteConflict { conflict_commit_ts: TimeStamp::ZERO, key, .. }) = error {
-            self.report_conflict(key.clone());
-        }
-    }
-
-    /// Counts a conflict on `key` in `tinykv top`. Call this if you abandon a write because the key
-    /// has an unexpected value. The report is sent in the background, and may get lost.
-    pub fn report_conflict(&self, key: impl Into<Bytes>) {
-        let client = Client { request_source: wire::CONFLICT_SOURCE, ..self.txns.client.clone() };
-        let options = CallOptions { timeout: REPORT_TIMEOUT, ..self.txns.options };
-        let get = Command::Get { key: key.into(), at: read::at(self.start_ts()) };
-        self.txns.spawn(Box::pin(async move {
-            if let Err(error) = client.run(Request::Txn(get), options).await {
-                tracing::debug!(%error, "cannot report a conflict");
-            }
-        }));
-    }
-
-    /// Rolls back the transaction. Its locks are released in the background.
-    pub fn rollback(self) {
-        drop(self);
-    }
-
-    /// Rolls back the transaction, and waits until its locks are released or the timeout has passed.
-    pub async fn rollback_and_wait(mut self) {
-        self.has_ended = true;
-        if let Some(release) = self.core.rollback() {
-            self.txns.run_to_end(|_| self.txns.cleanup(release)).await;
         }
     }
 }

@@ -40,6 +40,7 @@ pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context 
         }
         .into(),
         keyspace: layout.keyspace().map(kvrpcpb::context::Keyspace::KeyspaceId),
+        tinykv_knows_deadlines: true,
         ..kvrpcpb::Context::default()
     }
 }

@@ -764,6 +764,16 @@ impl Tikv for Store {
         })
     }
 
+    /// Scans the raw data forwards. Like TiKV, it ignores a request to count.
+    async fn kv_scan(&self, request: Request<pb::ScanRequest>) -> RpcResult<pb::ScanResponse> {
+        handle!(self, request, ScanResponse {}, |world| {
+            let range = types::KeyRange::new(request.start_key, request.end_key);
+            let keys = world.data.keys().map(|(_, key)| key).filter(|key| range.contains(key));
+            let pairs = keys.take(request.limit as usize).map(|key| pair(key, &Bytes::new()));
+            pb::ScanResponse { pairs: pairs.collect(), ..Default::default() }
+        })
+    }
+
     async fn raw_get_key_ttl(
         &self,
         request: Request<pb::RawGetKeyTtlRequest>,

@@ -9,8 +9,8 @@ mod tikv;
 use std::{collections::BTreeSet, fmt::Debug, sync::atomic::Ordering, time::Duration};
 
 use client::{
-    AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, StoreState,
-    TimeToLive, scheduler::Scheduler,
+    AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, Previous,
+    StoreState, TimeToLive, scheduler::Scheduler,
 };
 use proto::kvrpcpb::CommandPri;
 use testkit::eventually;
@@ -105,12 +105,12 @@ async fn run_all_raw_operations(options: Options) {
         (vec!["z".into(), "o".into(), "n".into()], true)
     );
 
-    assert_eq!(raw.compare_and_swap("c", None, Some("1".into()), None).await, Ok((true, None)));
+    assert_eq!(raw.compare_and_swap("c", None, "1", None).await, Ok((true, Previous(None))));
     let not_swapped = raw.compare_and_swap("c", None, Some("2".into()), None).await;
-    assert_eq!(not_swapped, Ok((false, Some("1".into()))));
+    assert_eq!(not_swapped, Ok((false, Previous(Some("1".into())))));
     assert_eq!(
         raw.compare_and_swap("c", Some("1".into()), None, None).await,
-        Ok((true, Some("1".into())))
+        Ok((true, Previous(Some("1".into()))))
     );
     assert_eq!(raw.get("c").await, Ok(None));
 

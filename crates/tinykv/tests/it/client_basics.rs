@@ -38,8 +38,8 @@ async fn raw_calls_and_cluster_queries_return_what_was_stored() -> tinykv::Resul
     let last = raw.scan_with(KeyRange::all(), 1, Direction::Reverse, true).await?;
     assert_eq!(last, [Pair::new("d", "")]);
     assert_eq!(raw.checksum(KeyRange::all()).await?.pairs, 4);
-    let swapped = raw.compare_and_swap("a", Some("1".into()), Some("5".into()), None).await?;
-    assert_eq!(swapped, (true, Some("1".into())));
+    let swapped = raw.compare_and_swap("a", b"1", "5", None).await?;
+    assert_eq!(swapped, (true, client::Previous(Some("1".into()))));
     raw.delete("a").await?;
     raw.batch_delete(["b"]).await?;
     raw.delete_range(KeyRange::all()).await?;

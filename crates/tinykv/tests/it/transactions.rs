@@ -1,5 +1,8 @@
 //! Tests client transactions against an embedded cluster whose regions split during the test.
 
+mod counters;
+mod expiry;
+
 use std::time::Duration;
 
 use client::{
