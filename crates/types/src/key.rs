@@ -8,6 +8,7 @@
 //! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in this
 //! format. In clusters that hold these keys, region bounds always consist of complete groups.
 
+mod bounds;
 mod range_set;
 pub mod structure;
 
@@ -25,6 +26,9 @@ const ENCODED_GROUP: usize = GROUP + 1;
 const MARKER: u8 = 0xFF;
 
 /// The half-open key range `[start, end)`. An empty `start` or `end` is unbounded.
+///
+/// Every Rust range of owned or borrowed byte strings converts to it, as in
+/// `KeyRange::from("a"..="m")` or `KeyRange::from(&key..)`. [`KeyRange::prefix`] selects a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     /// The inclusive lower bound.
@@ -43,6 +47,12 @@ impl KeyRange {
     #[inline]
     pub fn all() -> KeyRange {
         KeyRange::default()
+    }
+
+    /// Returns the range of the keys that start with `prefix`.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
+        let prefix = prefix.as_ref();
+        KeyRange::new(Bytes::copy_from_slice(prefix), prefix_end(prefix))
     }
 
     /// Returns the range that contains only `key`.
