@@ -20,7 +20,7 @@ pub use rpc::{
     monitoring::logging,
     timer,
 };
-pub use server::{Ready, Server, bare::wake_bare_server, isolated};
+pub use server::{INCOMPLETE_BACKUP_DIR, Ready, Server, bare::wake_bare_server, isolated};
 
 /// Recovery from quorum loss or a lost scheduler, for `tinykv recover`.
 pub mod recovery {

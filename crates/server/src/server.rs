@@ -43,6 +43,9 @@ use crate::web;
 /// limit only needs to cover elections on an overloaded machine.
 const START_RETRY: Duration = Duration::from_secs(20);
 
+/// The subdirectory in which an embedded database builds a backup. It is removed last.
+pub const INCOMPLETE_BACKUP_DIR: &str = "INCOMPLETE-BACKUP";
+
 /// The cluster ID and listening addresses of a started server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ready {
@@ -101,6 +104,17 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
         }
         None => Ok(()),
     }
+}
+
+/// Rejects the directory of an unfinished backup, which would otherwise look like a new one.
+fn check_backup_is_complete(config: &Config) -> Result<(), StartError> {
+    let dir = &config.node.data_dir;
+    if config.is_in_memory() || !dir.join(INCOMPLETE_BACKUP_DIR).exists() {
+        return Ok(());
+    }
+    let message = format!("{} holds a backup that has not finished", dir.display());
+    Err(StartError::new(Code::DataDirMismatch, message)
+        .with_remedy("use another backup; if this one was interrupted, delete its directory"))
 }
 
 /// Rejects a store's directory that this binary cannot migrate, before a scheduler in the same
@@ -188,6 +202,7 @@ impl Server {
         Box::pin(async move {
             config.check_exposure(roles)?;
             check_data_dir(&config)?;
+            check_backup_is_complete(&config)?;
             crate::check_master_keys(&config, roles)?;
             if roles.store && !config.is_in_memory() {
                 check_migrations(&config)?;

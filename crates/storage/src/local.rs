@@ -75,9 +75,27 @@ impl Checks {
         })
     }
 
+    /// Divides a write into commands that are ordered by region. Each region deletes its parts of
+    /// `ranges` before it applies `changes`. Returns `None` if a key has no region.
+    pub(crate) fn route_write(
+        &self,
+        ranges: &[KeyRange],
+        changes: &[Modify],
+    ) -> Option<Vec<Routed>> {
+        let mut commands = Vec::new();
+        for range in ranges {
+            commands.extend(self.route_range_deletion(range)?);
+        }
+        commands.extend(self.route_changes(changes)?);
+
+        // The store checks Raft's limits once per run of commands, so a region must have one run.
+        commands.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
+        Some(commands)
+    }
+
     /// Divides puts and deletes, which must be sorted by key, into commands in key order. Returns
     /// `None` if a key has no region, which happens briefly during a split or merge.
-    pub(crate) fn route_changes(&self, changes: &[Modify]) -> Option<Vec<Routed>> {
+    fn route_changes(&self, changes: &[Modify]) -> Option<Vec<Routed>> {
         let mut commands: Vec<Routed> = Vec::new();
         let mut rest = changes;
         while let Some(first) = rest.first() {
@@ -110,7 +128,7 @@ impl Checks {
 
     /// Divides the deletion of a range of stored keys into one command per region. Returns `None`
     /// if a key has no region.
-    pub(crate) fn route_range_deletion(&self, range: &KeyRange) -> Option<Vec<Routed>> {
+    fn route_range_deletion(&self, range: &KeyRange) -> Option<Vec<Routed>> {
         let mut commands = Vec::new();
         let mut rest = range.clone();
         loop {

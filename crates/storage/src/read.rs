@@ -180,9 +180,7 @@ impl Reader<'_> {
         let stored = self.get_stored(cf, &stored_key)?;
         self.count_get(&region, key, stored.as_ref().map_or(0, Bytes::len));
 
-        let Some(stored) = stored else { return Ok(None) };
-        let parts = self.parts(cf, &stored_key, &stored)?;
-        Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
+        self.ttl_s(cf, &stored_key, stored)
     }
 
     /// Returns the pairs in a range.
@@ -278,6 +276,61 @@ impl Reader<'_> {
     /// Returns the value of a key in the `default` column family, without checking any region.
     pub(crate) fn local_get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.get_unexpired(Cf::Default, &self.checks.layout.stored(key)?)
+    }
+
+    /// Like [`key_ttl`](Reader::key_ttl), but checks no region and works in every API mode.
+    pub(crate) fn local_key_ttl(&self, key: &[u8]) -> Result<Option<u64>> {
+        let stored_key = self.checks.layout.stored(key)?;
+        self.ttl_s(Cf::Default, &stored_key, self.get_stored(Cf::Default, &stored_key)?)
+    }
+
+    /// Counts the keys of a range in the `default` column family, without checking any region.
+    pub(crate) fn local_count(&self, range: &KeyRange) -> Result<u64> {
+        let range = self.checks.layout.stored_range(&range.start, &range.end)?;
+        let options =
+            ScanOptions { cf: Cf::Default, limit: usize::MAX, key_only: true, reverse: false };
+
+        let mut count = 0;
+        self.for_each_pair(&range, options, |_| {
+            count += 1;
+            Ok(Continue(()))
+        })?;
+        Ok(count)
+    }
+
+    /// Returns unexpired raw pairs in their stored encoding, from the stored key `start`.
+    pub(crate) fn local_export(
+        &self,
+        cf: Cf,
+        start: Bytes,
+        limits: PageLimits,
+    ) -> Result<Vec<KvPair>> {
+        let range = self.checks.layout.raw_key_range().intersect(&KeyRange::new(start, ""));
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
+
+        let mut iter = self.snapshot.scan(cf.into(), &range)?;
+        let mut valid = iter.seek_to_first()?;
+        while valid && pairs.len() < limits.pairs && bytes < limits.bytes {
+            if !self.parts(cf, iter.key(), iter.value())?.is_expired(self.now_ms) {
+                bytes += iter.key().len() + iter.value().len();
+                pairs.push(KvPair { key: iter.key_bytes(), value: iter.value_bytes() });
+            }
+            valid = iter.next()?;
+        }
+        Ok(pairs)
+    }
+
+    /// Returns whether any column family has a key outside the raw key space.
+    pub(crate) fn local_has_txn_records(&self) -> Result<bool> {
+        for range in KeyRange::all().subtract(vec![self.checks.layout.raw_key_range()]) {
+            for cf in Cf::ALL {
+                if self.snapshot.iter(cf.into(), &range)?.seek_to_first()? {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Returns pairs from one end of a range in the `default` column family, without checking any
@@ -460,6 +513,12 @@ impl Reader<'_> {
         let api = self.checks.layout.api();
         Ok(value::decode_unexpired(api, stored, self.now_ms)
             .map_err(|error| value::corruption_error(cf, stored_key, error))?)
+    }
+
+    fn ttl_s(&self, cf: Cf, stored_key: &[u8], stored: Option<Bytes>) -> Result<Option<u64>> {
+        let Some(stored) = stored else { return Ok(None) };
+        let parts = self.parts(cf, stored_key, &stored)?;
+        Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
     }
 
     fn parts(&self, cf: Cf, stored_key: &[u8], stored: &[u8]) -> Result<Parts> {

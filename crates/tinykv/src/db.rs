@@ -11,11 +11,13 @@
 //! docs/internals/decisions/0012-embedded-transactions-on-raw-keys.md gives the reasons.
 
 mod background;
+mod backup;
 mod batch;
 mod bounds;
 mod builder;
 mod history;
 mod iter;
+mod overlay;
 mod pacing;
 mod rounds;
 mod snapshot;
@@ -23,20 +25,21 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod ttl;
 
 use std::{fmt, path::Path, sync::Arc};
 
-use server::Server;
-use types::{ApiMode, Code, KeyRange, limits};
+use client::{Previous, SwapValue, TimeToLive};
+use server::{Config, Server};
+use types::{Bytes, Code, KeyRange, limits};
 
 use self::{background::Background, history::Written, store::Store};
 use crate::{Error, Result};
 
 pub use self::{
-    batch::Batch, bounds::KeyBounds, builder::DbBuilder, iter::Iter, snapshot::Snapshot,
-    transaction::Transaction,
+    batch::Batch, builder::DbBuilder, iter::Iter, snapshot::Snapshot, transaction::Transaction,
+    ttl::Ttl,
 };
-use types::Bytes;
 
 /// An embedded, ordered key-value database on disk.
 ///
@@ -48,8 +51,19 @@ use types::Bytes;
 /// `tinykv dev --data DIR` can serve the same data later through the raw API.
 ///
 /// In API mode v2, keys must include the raw keyspace prefix, as they do in RPCs.
+///
+/// ```
+/// # fn main() -> tinykv::Result<()> {
+/// # let dir = tempfile::tempdir().unwrap();
+/// let db = tinykv::Db::open(&dir)?;
+/// db.put("hello", "world")?;
+/// assert_eq!(db.get("hello")?, Some("world".into()));
+/// # Ok(())
+/// # }
+/// ```
 pub struct Db {
     store: Arc<Store>,
+    config: Box<Config>,
     /// The server and the runtime of its background tasks, until the database is closed.
     server: Option<(Server, Background)>,
 }
@@ -74,26 +88,36 @@ impl Db {
         self.store.get(key.as_ref())
     }
 
-    /// Sets `key` to `value`.
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        self.put_with_ttl(key, value, 0)
+    /// Returns the remaining TTL of `key`.
+    pub fn ttl(&self, key: impl AsRef<[u8]>) -> Result<TimeToLive> {
+        self.snapshot()?.ttl(key)
     }
 
-    /// Sets `key` to `value` with a TTL of `ttl_s` seconds. A TTL of 0 means that the key never
-    /// expires.
+    /// Returns the number of keys in `range`. See [`Snapshot::count`].
+    pub fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
+        self.snapshot()?.count(range)
+    }
+
+    /// Sets `key` to `value`.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        self.put_with_ttl(key, value, Ttl::NONE)
+    }
+
+    /// Sets `key` to `value` with a [TTL](Ttl). The database must have been created
+    /// [with TTLs](DbBuilder::with_ttl).
     pub fn put_with_ttl(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl_s: u64,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: impl Into<Ttl>,
     ) -> Result<()> {
         let mut batch = self.batch();
-        batch.put_with_ttl(key, value, ttl_s)?;
+        batch.put_with_ttl(key, value, ttl)?;
         batch.commit()
     }
 
     /// Deletes `key`. Does nothing if the key does not exist.
-    pub fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
         let mut batch = self.batch();
         batch.delete(key)?;
         batch.commit()
@@ -102,19 +126,32 @@ impl Db {
     /// Atomically sets `key` to `new` if its current value equals `expected`.
     ///
     /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the
-    /// key. Returns whether the swap succeeded, and the previous value.
+    /// key. Returns whether the swap succeeded, and the previous value. The compiler warns if the
+    /// caller ignores both:
+    ///
+    /// ```compile_fail
+    /// #![deny(unused_must_use)]
+    /// fn claim(db: &tinykv::Db) -> tinykv::Result<()> {
+    ///     db.compare_and_swap("owner", None, "ada")?;
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn compare_and_swap(
         &self,
-        key: impl Into<Bytes>,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> Result<(bool, Option<Bytes>)> {
-        let key = key.into();
+        key: impl AsRef<[u8]>,
+        expected: impl SwapValue,
+        new: impl SwapValue,
+    ) -> Result<(bool, Previous)> {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let expected = expected.into_value();
+        let new = new.into_value();
+
         let bytes = key.len() + new.as_ref().map_or(0, Bytes::len);
-        let swapped = self.store.write(Written::keys([&key]), bytes, None, async |storage| {
+        let written = Written::new([&key], Vec::new());
+        let swapped = self.store.write(written, bytes, None, async |storage| {
             storage.local_compare_and_swap(key, expected, new).await
         })?;
-        Ok((swapped.succeeded, swapped.previous))
+        Ok((swapped.succeeded, Previous(swapped.previous)))
     }
 
     /// Returns up to `limit` key-value pairs in the range `[start, end)`, in key order. An empty
@@ -123,26 +160,31 @@ impl Db {
     /// The whole result is held in memory. [`Db::range`] reads a range of any size.
     pub fn scan(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>> {
-        let range = bounds::within_keyspace(self.store.api(), KeyRange::new(start, end));
+        let range = bounds::within_keyspace(self.store.api(), bounds::between(start, end));
         Iter::new(self.snapshot()?, range)?.take(limit).collect()
     }
 
     /// Atomically deletes all keys in the range `[start, end)`. An empty `end` means no upper
     /// bound. In API mode v2, the deletion stays in the keyspace of `start`.
-    pub fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
-        let api = self.store.api();
-        let range = bounds::within_keyspace(api, KeyRange::new(start, end));
-        if api == ApiMode::V2 && bounds::keyspace(&range.start).is_none() {
-            let message = "cannot delete range: the start key has no keyspace prefix";
-            return Err(Error::new(Code::KeyspacePrefix, message));
+    ///
+    /// [`Batch::delete_range`] takes a prefix or a Rust range instead.
+    ///
+    /// # Errors
+    /// Returns an error unless `start` is less than `end`.
+    pub fn delete_range(&self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Result<()> {
+        let range = bounds::between(start, end);
+        if range.is_empty() {
+            let message = "invalid range: the start key must be less than the end key";
+            return Err(Error::new(Code::InvalidRequest, message));
         }
-        self.store.write(Written::Range(range.clone()), 0, None, async |storage| {
-            storage.local_delete_range(&range).await
-        })
+
+        let mut batch = self.batch();
+        batch.delete_range(range)?;
+        batch.commit()
     }
 
     /// Returns an iterator over all key-value pairs, as of this call.
@@ -150,11 +192,12 @@ impl Db {
         self.range(..)
     }
 
-    /// Returns an iterator over the key-value pairs in `range`, as of this call.
+    /// Returns an iterator over the key-value pairs in `range`, as of this call. The range is a
+    /// [`KeyRange`], or a Rust range such as `"a"..="m"` or `&key..`.
     ///
     /// # Errors
     /// Returns an error if the range starts after its end, or if a bound is too long.
-    pub fn range(&self, range: impl KeyBounds) -> Result<Iter> {
+    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Iter> {
         self.snapshot()?.range(range)
     }
 
@@ -202,6 +245,26 @@ impl Db {
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
         transaction::run_with_retries(&self.store, body)
+    }
+
+    /// Returns the total size in bytes of the files in the database's directory. That includes the
+    /// Raft log, the reserved space, and deleted data that no compaction has reclaimed yet.
+    pub fn disk_usage(&self) -> Result<u64> {
+        backup::directory_bytes(&self.config.node.data_dir)
+    }
+
+    /// Copies the database, as of this call, to the new or empty directory `dir`. Other threads can
+    /// keep reading and writing. Returns once the copy is durable.
+    ///
+    /// The copy is a database with the same API mode and key file, so open it with the same
+    /// options. Its keys keep their expiry times. If the process stops during the call, the copy
+    /// fails to open. The call uses a memory budget of its own, of at most 128 MiB.
+    ///
+    /// # Errors
+    /// Returns an error if `dir` is not empty or is inside the database's directory, or if network
+    /// clients have stored transactional keys. A failed call removes its partial copy.
+    pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
+        backup::write(self, dir.as_ref())
     }
 
     /// Waits for writes in flight and closes the database. Its snapshots, iterators, batches and

@@ -6,14 +6,14 @@
 //!   any TiKV client. It is intended for tests, which can break it with [`Faults`].
 //! - [`Db`] runs a single store without networking, as an embedded database with transactions.
 //!
-//! ```
-//! # fn main() -> tinykv::Result<()> {
-//! # let dir = std::env::temp_dir().join(format!("tinykv-doc-{}", std::process::id()));
-//! let db = tinykv::Db::open(&dir)?;
-//! db.put("hello", "world")?;
-//! assert_eq!(db.get("hello")?.as_deref(), Some(&b"world"[..]));
-//! # drop(db);
-//! # let _ = std::fs::remove_dir_all(&dir);
+//! `Cluster` and `Db` need the feature `lsm`, which is a default feature. With
+//! `default-features = false`, the crate builds only the client.
+//!
+//! ```no_run
+//! # async fn run() -> tinykv::Result<()> {
+//! let client = tinykv::Client::connect(["127.0.0.1:2379"], Default::default()).await?.txn();
+//! client.put("hello", "world").await?;
+//! assert_eq!(client.get("hello").await?, Some("world".into()));
 //! # Ok(())
 //! # }
 //! ```
@@ -22,15 +22,17 @@
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
+#[cfg(feature = "lsm")]
 mod cluster;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod course_flags;
+#[cfg(feature = "lsm")]
 mod db;
 mod error;
 
 /// Runs the Rust examples of the manual as doc tests.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "lsm"))]
 mod manual {
     #[doc = include_str!("../../../docs/clients/rust.md")]
     struct Rust;
@@ -44,23 +46,25 @@ mod manual {
 
 #[doc(inline)]
 pub use ::client;
-pub use client::{Client, RawClient, TxnClient};
+pub use client::{Client, Kind, Previous, RawClient, SwapValue, TimeToLive, TxnClient};
+#[cfg(feature = "lsm")]
 pub use cluster::{Cluster, ClusterBuilder, Faults, Key, Node, NodeInfo, NodeState, Placement};
-pub use db::{Batch, Db, DbBuilder, Iter, KeyBounds, Snapshot, Transaction};
+#[cfg(feature = "lsm")]
+pub use db::{Batch, Db, DbBuilder, Iter, Snapshot, Transaction, Ttl};
 pub use error::{Error, Result};
+#[cfg(feature = "lsm")]
 pub use server::Config;
 pub use types::key::redact_keys;
 pub use types::{
-    ApiMode, Bytes, Cf, ClusterId, Code, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole,
-    Region, RegionEpoch, RegionId, StoreId, TimeStamp,
+    ApiMode, Bytes, Cf, ClusterId, Code, Deadline, FeatureLevel, KeyMode, KeyRange, Peer, PeerId,
+    PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp,
 };
-
-use tokio::runtime::{Builder, Runtime};
 
 /// Builds a Tokio runtime with `threads` workers. The threads are named so that tools such as `top`
 /// can identify them.
-fn runtime(threads: usize) -> Result<Runtime> {
-    Builder::new_multi_thread()
+#[cfg(feature = "lsm")]
+fn runtime(threads: usize) -> Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("tinykv-net")
         .enable_all()

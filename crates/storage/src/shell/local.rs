@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use raftstore::store::{RegionWrite, RequestKind};
-use types::{ApiMode, Bytes, Cf, KeyMode, KeyRange, RegionError};
+use types::{ApiMode, Bytes, Cf, KeyMode, KeyRange, Modify, RegionError};
 
 use super::{
     Proposal, Storage,
     proposal::{FromCommandResult, Slot},
 };
-use crate::{Error, RawChange, Result, Swapped, entry, raw::Routed};
+use crate::{Error, KvPair, RawChange, Result, Swapped, entry, raw::Routed};
 
 impl Storage {
     /// Waits until every region has applied the entries that were in its log at startup. From then
@@ -38,13 +38,22 @@ impl Storage {
         Ok(())
     }
 
-    /// Atomically applies changes to keys in any regions.
+    /// Atomically deletes `ranges` of user keys, and then applies `changes`, in any regions.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as a raw write, except for routing errors.
-    pub async fn local_write(&self, changes: BTreeMap<Bytes, RawChange>) -> Result<()> {
+    /// Returns the same errors as a raw write, except for routing errors. An empty range is
+    /// an error too.
+    pub async fn local_write(
+        &self,
+        ranges: &[KeyRange],
+        changes: BTreeMap<Bytes, RawChange>,
+    ) -> Result<()> {
         let inner = self.inner();
+        let stored_range =
+            |range: &KeyRange| inner.checks().deleted_range(&range.start, &range.end);
+        let ranges = ranges.iter().map(stored_range).collect::<Result<Vec<_>>>()?;
+
         let now_ms = self.inner().now_ms();
         let mut stored = Vec::with_capacity(changes.len());
         for (key, change) in changes {
@@ -54,18 +63,19 @@ impl Storage {
             stored.push(inner.checks().stored_change(key, change, now_ms)?);
         }
 
-        self.write_atomically(|| inner.checks().route_changes(&stored)).await
+        self.write_atomically(|| inner.checks().route_write(&ranges, &stored)).await
     }
 
-    /// Atomically deletes a range of user keys.
+    /// Writes the pairs that [`View::local_export`](super::View::local_export) has returned for
+    /// `cf`, on a store with the same API mode.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Storage::local_write`], and an error if the range is empty.
-    pub async fn local_delete_range(&self, range: &KeyRange) -> Result<()> {
-        let checks = self.inner().checks();
-        let range = checks.deleted_range(&range.start, &range.end)?;
-        self.write_atomically(|| checks.route_range_deletion(&range)).await
+    /// Returns an error if the disk is full or the store has stopped.
+    pub async fn local_import(&self, cf: Cf, pairs: Vec<KvPair>) -> Result<()> {
+        let put = |KvPair { key, value }| Modify::Put { cf, key, value };
+        let puts: Vec<Modify> = pairs.into_iter().map(put).collect();
+        self.write_atomically(|| self.inner().checks().route_write(&[], &puts)).await
     }
 
     /// Like [`Storage::raw_compare_and_swap`], without a TTL.
@@ -115,7 +125,7 @@ impl Storage {
         }
     }
 
-    /// Encodes commands, which must be in key order, as one request.
+    /// Encodes commands, which must be ordered by region, as one request.
     fn atomic_write(&self, commands: Vec<Routed>) -> RequestKind {
         let is_urgent = commands.iter().all(|routed| routed.is_urgent);
         let mut parts: Vec<RegionWrite> = Vec::new();

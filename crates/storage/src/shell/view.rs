@@ -144,6 +144,30 @@ impl View {
         self.read(|reader| reader.local_get(key))
     }
 
+    /// Like [`raw_key_ttl`](View::raw_key_ttl), but checks no region. In API mode v1, every key
+    /// lasts forever.
+    pub fn local_key_ttl(&self, key: &[u8]) -> Result<Option<u64>> {
+        self.read(|reader| reader.local_key_ttl(key))
+    }
+
+    /// Counts the keys in a range of user keys, which may span regions.
+    pub fn local_count(&self, range: &KeyRange) -> Result<u64> {
+        self.read(|reader| reader.local_count(range))
+    }
+
+    /// Returns the unexpired raw pairs of `cf` from the stored key `start`, for
+    /// [`Storage::local_import`](super::Storage::local_import). The pairs are in their stored
+    /// encoding, which includes their expiry times. The result is empty only after the last pair.
+    pub fn local_export(&self, cf: Cf, start: Bytes, limits: PageLimits) -> Result<Vec<KvPair>> {
+        self.read(|reader| reader.local_export(cf, start, limits))
+    }
+
+    /// Returns whether a store in API mode v2 has records of transactional keys. Returns false in
+    /// the other modes.
+    pub fn local_has_txn_records(&self) -> Result<bool> {
+        self.read(|reader| reader.local_has_txn_records())
+    }
+
     /// Returns the first pairs of a range of user keys, and whether the range may have more. The
     /// range may span regions, as for [`local_get`](View::local_get).
     pub fn local_first(&self, range: &KeyRange, limits: PageLimits) -> Result<(Vec<KvPair>, bool)> {

@@ -1,79 +1,67 @@
-//! Converts Rust ranges and prefixes to half-open key ranges.
+//! Checks the ranges that callers pass, and divides them while an iterator advances.
 
-use std::ops::{
-    Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+
+use types::{
+    ApiMode, Bytes, Code, KeyRange,
+    key::{self, structure::KEYSPACE_PREFIX_BYTES, successor},
 };
-
-use types::{ApiMode, Bytes, Code, KeyRange, key, key::successor};
 
 use crate::{Error, Result};
 
-/// The length of the key prefix in API mode v2: one mode byte and a three-byte keyspace ID.
-const KEYSPACE_PREFIX_BYTES: usize = 4;
+/// The end of all raw keys in API mode v2. The store accepts it only as the end of a range.
+const V2_RAW_END: &[u8] = b"s";
 
-/// A range of keys, such as `"a".."m"`, `b"a"..=b"z"`, `key..` or `..`.
-///
-/// Every standard range type over byte strings implements this trait, and so does a pair of
-/// [`Bound`]s. Unlike with [`RangeBounds`], the key type never needs an annotation.
-pub trait KeyBounds {
-    /// Returns the lower and the upper bound.
-    fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>);
+/// The end of a range at which an iterator reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Front,
+    Back,
 }
 
-macro_rules! key_bounds {
-    ($($range:ty),*) => {$(
-        impl<K: AsRef<[u8]>> KeyBounds for $range {
-            fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-                let (start, end): (Bound<&K>, Bound<&K>) = (self.start_bound(), self.end_bound());
-                (start.map(K::as_ref), end.map(K::as_ref))
-            }
+impl End {
+    /// Returns the part of `range` from this end up to and including `key`.
+    pub(super) fn through(self, range: &KeyRange, key: &[u8]) -> KeyRange {
+        match self {
+            End::Front => KeyRange::new(range.start.clone(), successor(key)),
+            End::Back => KeyRange::new(Bytes::copy_from_slice(key), range.end.clone()),
         }
-    )*};
-}
+    }
 
-key_bounds!(Range<K>, RangeInclusive<K>, RangeFrom<K>, RangeTo<K>, RangeToInclusive<K>);
-key_bounds!((Bound<K>, Bound<K>));
-
-impl KeyBounds for RangeFull {
-    fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-        (Bound::Unbounded, Bound::Unbounded)
+    /// Returns the part of `range` that [`End::through`] leaves, unless it is empty.
+    pub(super) fn beyond(self, range: &KeyRange, key: &[u8]) -> Option<KeyRange> {
+        let rest = match self {
+            End::Front => KeyRange::new(successor(key), range.end.clone()),
+            End::Back => KeyRange::new(range.start.clone(), Bytes::copy_from_slice(key)),
+        };
+        (!rest.is_empty()).then_some(rest)
     }
 }
 
-/// Returns the half-open form of `range`, or an error if the range starts after its end.
-pub(super) fn half_open(range: &impl KeyBounds) -> Result<KeyRange> {
-    use Bound::{Excluded, Included, Unbounded};
-    let (start, end) = range.bounds();
-    if let (Included(start) | Excluded(start), Included(end) | Excluded(end)) = (start, end)
-        && end < start
-    {
-        let (start, end) = (key::display(start), key::display(end));
+/// Returns the range `[start, end)`, where an empty `end` is unbounded.
+pub(super) fn between(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> KeyRange {
+    KeyRange::new(Bytes::copy_from_slice(start.as_ref()), Bytes::copy_from_slice(end.as_ref()))
+}
+
+/// Rejects a range that starts after its end. The end of the result can start another range.
+pub(super) fn checked(api: ApiMode, mut range: KeyRange) -> Result<KeyRange> {
+    if range.is_empty() && range.start != range.end {
+        let (start, end) = (key::display(&range.start), key::display(&range.end));
         let message = format!("invalid range: the start {start} is greater than the end {end}");
         return Err(Error::new(Code::InvalidRequest, message)
             .with_help("pass the smaller key first, and call rev() to iterate backwards"));
     }
 
-    let start = match start {
-        Included(key) => Bytes::copy_from_slice(key),
-        Excluded(key) => successor(key),
-        Unbounded => Bytes::new(),
-    };
-    let end = match end {
-        // An empty end would mean unbounded. The empty key is never stored, so it can be included.
-        Included(key) | Excluded(key @ []) => successor(key),
-        Excluded(key) => Bytes::copy_from_slice(key),
-        Unbounded => Bytes::new(),
-    };
-    Ok(KeyRange { start, end })
+    if api == ApiMode::V2 && range.end == V2_RAW_END {
+        range.end = Bytes::new();
+    }
+    Ok(range)
 }
 
-/// Returns the range of all keys that start with `prefix`.
-pub(super) fn prefixed(prefix: &[u8]) -> KeyRange {
-    let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
-        None => Bytes::new(),
-    };
-    KeyRange { start: Bytes::copy_from_slice(prefix), end }
+/// Returns the bounds of `range` for a lookup in a map, which panics if they are reversed.
+pub(super) fn of(range: &KeyRange) -> (Bound<Bytes>, Bound<Bytes>) {
+    let end = if range.end.is_empty() { Unbounded } else { Excluded(range.end.clone()) };
+    (Included(range.start.clone()), end)
 }
 
 /// Returns the keyspace prefix of a key in API mode v2, if the key is long enough.
@@ -84,7 +72,7 @@ pub(super) fn keyspace(key: &[u8]) -> Option<&[u8]> {
 /// Limits `range` to the keyspace of its start key in API mode v2.
 pub(super) fn within_keyspace(api: ApiMode, range: KeyRange) -> KeyRange {
     match keyspace(&range.start) {
-        Some(prefix) if api == ApiMode::V2 => range.intersect(&prefixed(prefix)),
+        Some(prefix) if api == ApiMode::V2 => range.intersect(&KeyRange::prefix(prefix)),
         _ => range,
     }
 }

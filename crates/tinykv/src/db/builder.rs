@@ -12,6 +12,9 @@ use super::{
 };
 use crate::{Error, Result};
 
+/// The memory budget of the database that receives a backup. It only writes, in key order.
+const BACKUP_MEMORY_BYTES_MAX: u64 = 128 << 20;
+
 /// Configures and opens a [`Db`]. Created by [`Db::builder`].
 #[derive(Clone, Debug)]
 pub struct DbBuilder {
@@ -27,6 +30,18 @@ impl DbBuilder {
         config.server.status_addr = String::new();
         config.scheduler.addr = String::new();
         DbBuilder { config }
+    }
+
+    /// Returns the builder for a backup of the database that runs with `source`. The backup has the
+    /// same format and keys, but is on disk, fsyncs its writes and does not listen.
+    pub(super) fn for_backup(source: &Config) -> DbBuilder {
+        let builder = DbBuilder::new().key_file(&source.security.encryption_key_file);
+        builder.memory_limit(source.memory.limit.0.min(BACKUP_MEMORY_BYTES_MAX)).configure(
+            |config| {
+                config.storage.api = source.storage.api;
+                config.storage.compression = source.storage.compression;
+            },
+        )
     }
 
     /// Sets the combined memory budget for caches and buffers, in bytes.
@@ -65,7 +80,8 @@ impl DbBuilder {
     /// # Errors
     /// Returns an error if the directory is in use by another process, is corrupt, has a newer
     /// format or contains files that tinykv did not create. Also returns an error for the directory
-    /// of a cluster that is replicated, or that holds transactional data in API mode v1.
+    /// of a cluster that is replicated, or that holds transactional data in API mode v1, and for a
+    /// backup that has not finished.
     pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
         self.config.node.data_dir = dir.as_ref().to_path_buf();
         check_schedulers(&self.config)?;
@@ -73,14 +89,14 @@ impl DbBuilder {
             if self.config.server.addr.is_empty() { Writers::Local } else { Writers::Network };
 
         let background = Background::start()?;
-        let server = background.run(Server::start(self.config, Roles::ALL))??;
+        let server = background.run(Server::start(self.config.clone(), Roles::ALL))??;
         let Some(storage) = server.storage().cloned() else {
             return Err(Error::new(Code::InvalidSetting, "node.stores must be at least 1"));
         };
 
         background.spawn(super::store::limit_waits_for_space(storage.downgrade()));
         let store = Arc::new(Store::new(storage, writers));
-        let db = Db { store, server: Some((server, background)) };
+        let db = Db { store, config: Box::new(self.config), server: Some((server, background)) };
         db.store.wait_until_recovered()?;
         Ok(db)
     }

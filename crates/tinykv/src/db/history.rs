@@ -12,31 +12,38 @@ const HISTORY_BYTES_MAX: usize = 16 << 20;
 
 /// The keys that one write may change.
 #[derive(Debug)]
-pub(super) enum Written {
-    Keys(Vec<Bytes>),
-    Range(KeyRange),
+pub(super) struct Written {
+    keys: Vec<Bytes>,
+    ranges: Vec<KeyRange>,
 }
 
 impl Written {
-    /// Copies `keys`, because a key may be a slice of a much larger buffer.
-    pub(super) fn keys<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Written {
-        Written::Keys(keys.into_iter().map(|key| Bytes::copy_from_slice(key)).collect())
+    pub(super) fn new<'a>(
+        keys: impl IntoIterator<Item = &'a Bytes>,
+        ranges: Vec<KeyRange>,
+    ) -> Written {
+        Written { keys: keys.into_iter().cloned().collect(), ranges }
     }
 
-    /// Returns a written key, or the start of the written range, if the write overlaps `set`.
+    pub(super) fn is_one_key(&self) -> bool {
+        self.keys.len() == 1 && self.ranges.is_empty()
+    }
+
+    /// Returns the keys and the ranges, all as ranges.
+    pub(super) fn to_ranges(&self) -> Vec<KeyRange> {
+        self.keys.iter().map(|key| KeyRange::point(key)).chain(self.ranges.clone()).collect()
+    }
+
+    /// Returns a written key, or the start of a written range, if the write overlaps `set`.
     pub(super) fn find_in(&self, set: &RangeSet) -> Option<&Bytes> {
-        match self {
-            Written::Keys(keys) => keys.iter().find(|key| set.contains(key)),
-            Written::Range(range) => set.overlaps(range).then_some(&range.start),
-        }
+        let in_range = || Some(&self.ranges.iter().find(|range| set.overlaps(range))?.start);
+        self.keys.iter().find(|key| set.contains(key)).or_else(in_range)
     }
 
     fn memory_bytes(&self) -> usize {
-        size_of::<(u64, Written)>()
-            + match self {
-                Written::Keys(keys) => keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum(),
-                Written::Range(range) => range.start.len() + range.end.len(),
-            }
+        let bounds = self.ranges.iter().flat_map(|range| [&range.start, &range.end]);
+        let keys = self.keys.iter().chain(bounds);
+        size_of::<(u64, Written)>() + keys.map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
     }
 }
 
@@ -118,9 +125,9 @@ mod tests {
     fn transaction_conflicts_only_with_rounds_that_it_does_not_see() {
         let mut history = History::default();
         history.begin_transaction(0);
-        history.record(0, Written::keys([&"b".into()]));
+        history.record(0, Written::new([&"b".into()], Vec::new()));
         history.trim();
-        history.record(1, Written::Range(KeyRange::new("x", "")));
+        history.record(1, Written::new([], vec![KeyRange::new("x", "")]));
         let conflict = |key: &'static str, round| Err(Conflict::Key { key: key.into(), round });
         assert_eq!(history.validate(0, &set("a", "c")), conflict("b", 0));
         assert_eq!(history.validate(1, &set("a", "c")), Ok(()));
@@ -137,7 +144,7 @@ mod tests {
         let mut history = History::default();
         history.begin_transaction(0);
         for round in 0..20 {
-            history.record(round, Written::keys([&vec![b'k'; 1 << 20].into()]));
+            history.record(round, Written::new([&vec![b'k'; 1 << 20].into()], Vec::new()));
             history.trim();
             assert!(history.bytes <= HISTORY_BYTES_MAX);
         }

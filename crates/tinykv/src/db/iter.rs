@@ -6,9 +6,9 @@
 use std::{collections::VecDeque, fmt, iter::FusedIterator};
 
 use storage::{KvPair, PageLimits};
-use types::{Bytes, KeyRange, key::successor};
+use types::{Bytes, KeyRange};
 
-use super::{Snapshot, transaction::ReadSet};
+use super::{Snapshot, bounds::End, overlay::OverlayCopy, transaction::ReadSet};
 use crate::Result;
 
 /// The first page is small, because many iterators return only a few pairs. Each further page has
@@ -28,35 +28,21 @@ pub struct Iter {
     snapshot: Option<Snapshot>,
     /// The range between the two buffers, or `None` if all of it has been read.
     unread: Option<KeyRange>,
-    /// The pairs before and after `unread`, each in key order.
+    /// The pairs before and after `unread`, each from its end of the range inwards.
     front: VecDeque<KvPair>,
     back: VecDeque<KvPair>,
-    page: PageLimits,
-    /// The transaction's remaining writes in key order. `None` is a deletion.
-    writes: VecDeque<(Bytes, Option<Bytes>)>,
-    /// The transaction's read set, which receives the range that the caller has consumed.
-    reads: Option<ReadSet>,
+    limits: PageLimits,
+    /// The transaction's writes, and its read set, which receives the range that the caller has
+    /// consumed.
+    transaction: Option<(OverlayCopy, ReadSet)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    Front,
-    Back,
-}
-
-impl End {
-    fn peek<T>(self, queue: &VecDeque<T>) -> Option<&T> {
-        if self == End::Front { queue.front() } else { queue.back() }
-    }
-
-    fn pop<T>(self, queue: &mut VecDeque<T>) -> Option<T> {
-        if self == End::Front { queue.pop_front() } else { queue.pop_back() }
-    }
-
-    /// Returns whether iteration from this end reaches `key` before `other`.
-    fn is_before(self, key: &Bytes, other: &Bytes) -> bool {
-        if self == End::Front { key < other } else { other < key }
-    }
+/// The pairs at one end of a range, from that end inwards.
+#[derive(Default)]
+pub(super) struct Page {
+    pub(super) pairs: Vec<KvPair>,
+    /// The last key that the page covers, or `None` if it covers the whole range.
+    pub(super) last: Option<Bytes>,
 }
 
 impl Iter {
@@ -64,23 +50,18 @@ impl Iter {
         snapshot.read(|view| view.check_range(&range))?;
         Ok(Iter {
             snapshot: Some(snapshot),
-            unread: Some(range.clone()),
+            unread: (!range.is_empty()).then(|| range.clone()),
             range,
             front: VecDeque::new(),
             back: VecDeque::new(),
-            page: FIRST_PAGE,
-            writes: VecDeque::new(),
-            reads: None,
+            limits: FIRST_PAGE,
+            transaction: None,
         })
     }
 
-    /// Overlays a transaction's writes in the iterator's range, and records reads in `reads`.
-    pub(super) fn in_transaction(
-        self,
-        writes: VecDeque<(Bytes, Option<Bytes>)>,
-        reads: ReadSet,
-    ) -> Iter {
-        Iter { writes, reads: Some(reads), ..self }
+    /// Overlays a transaction's writes, and records reads in `reads`.
+    pub(super) fn in_transaction(self, writes: OverlayCopy, reads: ReadSet) -> Iter {
+        Iter { transaction: Some((writes, reads)), ..self }
     }
 
     fn advance(&mut self, end: End) -> Option<Result<(Bytes, Bytes)>> {
@@ -88,14 +69,11 @@ impl Iter {
         let next = self.snapshot.as_ref()?.read(|_| Ok(())).and_then(|()| self.next_pair(end));
 
         // A transaction depends on every key from this end of the range up to the returned pair.
-        if let (Some(reads), Ok(pair)) = (&self.reads, &next) {
-            let mut consumed = self.range.clone();
-            match (pair, end) {
-                (Some((key, _)), End::Front) => consumed.end = successor(key),
-                (Some((key, _)), End::Back) => consumed.start = Bytes::copy_from_slice(key),
-                (None, _) => {}
-            }
-            reads.add(consumed);
+        if let (Some((_, reads)), Ok(pair)) = (&self.transaction, &next) {
+            reads.add(match pair {
+                Some((key, _)) => end.through(&self.range, key),
+                None => self.range.clone(),
+            });
         }
 
         if !matches!(next, Ok(Some(_))) {
@@ -104,60 +82,31 @@ impl Iter {
         next.transpose()
     }
 
-    /// Merges the stored pairs with the transaction's writes.
     fn next_pair(&mut self, end: End) -> Result<Option<(Bytes, Bytes)>> {
-        loop {
-            self.fill(end)?;
-            // Once the whole range has been read, one end continues in the other end's buffer.
-            let stored = match end {
-                End::Front if !self.front.is_empty() => &mut self.front,
-                End::Back if self.back.is_empty() => &mut self.front,
-                End::Front | End::Back => &mut self.back,
-            };
-
-            match (end.peek(stored), end.peek(&self.writes)) {
-                // The write replaces the stored pair.
-                (Some(pair), Some((key, _))) if pair.key == *key => _ = end.pop(stored),
-                // The write comes first.
-                (Some(pair), Some((key, _))) if end.is_before(key, &pair.key) => {}
-                (None, Some(_)) => {}
-                // The stored pair comes first, or nothing is left.
-                _ => return Ok(end.pop(stored).map(|pair| (pair.key, pair.value))),
-            }
-
-            // Return the write, or skip it if it is a deletion.
-            if let Some((key, Some(value))) = end.pop(&mut self.writes) {
-                return Ok(Some((key, value)));
-            }
-        }
-    }
-
-    /// Reads the next page at `end` if that end's buffer is empty.
-    fn fill(&mut self, end: End) -> Result<()> {
-        let buffer = if end == End::Front { &mut self.front } else { &mut self.back };
-        if !buffer.is_empty() {
-            return Ok(());
-        }
-        let (Some(snapshot), Some(unread)) = (&self.snapshot, &mut self.unread) else {
-            return Ok(());
+        let (near, far) = match end {
+            End::Front => (&mut self.front, &mut self.back),
+            End::Back => (&mut self.back, &mut self.front),
         };
 
-        let (mut pairs, has_more) = snapshot.read(|view| match end {
-            End::Front => view.local_first(unread, self.page),
-            End::Back => view.local_last(unread, self.page),
-        })?;
-        match (pairs.last().filter(|_| has_more), end) {
-            (Some(last), End::Front) => unread.start = successor(&last.key),
-            (Some(last), End::Back) => unread.end = last.key.clone(),
-            (None, _) => self.unread = None,
+        // A page is empty if the transaction has deleted all of its pairs.
+        while near.is_empty()
+            && let (Some(snapshot), Some(unread)) = (&self.snapshot, &self.unread)
+        {
+            let read = |range: &KeyRange| read_page(snapshot, range, end, self.limits);
+            let page = match &self.transaction {
+                Some((writes, _)) => writes.page(unread, end, self.limits.pairs, read)?,
+                None => read(unread)?,
+            };
+            #[cfg(test)]
+            super::tests::count_pairs(page.pairs.len());
+
+            self.unread = page.last.and_then(|last| end.beyond(unread, &last));
+            self.limits.pairs = PAGE_PAIRS_MAX.min(4 * self.limits.pairs);
+            *near = page.pairs.into();
         }
 
-        if end == End::Back {
-            pairs.reverse();
-        }
-        *buffer = pairs.into();
-        self.page.pairs = PAGE_PAIRS_MAX.min(4 * self.page.pairs);
-        Ok(())
+        // Once the whole range has been read, one end continues in the other end's buffer.
+        Ok(near.pop_front().or_else(|| far.pop_back()).map(|pair| (pair.key, pair.value)))
     }
 }
 
@@ -186,4 +135,16 @@ impl fmt::Debug for Iter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Iter").field("range", &self.range).finish_non_exhaustive()
     }
+}
+
+fn read_page(snapshot: &Snapshot, range: &KeyRange, end: End, limits: PageLimits) -> Result<Page> {
+    let (pairs, has_more) = snapshot.read(|view| match end {
+        End::Front => view.local_first(range, limits),
+        End::Back => view.local_last(range, limits),
+    })?;
+    #[cfg(test)]
+    super::tests::count_pairs(pairs.len());
+
+    let last = pairs.last().filter(|_| has_more).map(|pair| pair.key.clone());
+    Ok(Page { pairs, last })
 }

@@ -30,7 +30,7 @@ use std::{
 use runtime::{Clock, real::RealClock};
 use storage::{Storage, View};
 use types::{
-    Code, KeyRange,
+    Code,
     key::{self, RangeSet},
     sync::{Condvar, Mutex, MutexGuard, RwLock},
 };
@@ -147,7 +147,7 @@ impl Rounds {
     /// Admits a write that depends on no reads.
     pub(super) fn join(&self, storage: &Storage, written: Written) -> Result<Permit<'_>> {
         let mut state = self.wait_to_join(self.state.lock());
-        if state.writing == 0 && matches!(&written, Written::Keys(keys) if keys.len() == 1) {
+        if state.writing == 0 && written.is_one_key() {
             let ticket = state.next_ticket();
             state.standalone.insert(ticket, written);
             return Ok(Permit { rounds: self, role: Role::Standalone(ticket) });
@@ -194,10 +194,7 @@ impl Rounds {
         }
 
         // Join the round. Later writes to the same keys wait for this transaction.
-        let keys = match &written {
-            Written::Keys(keys) => keys.iter().map(|key| KeyRange::point(key)).collect(),
-            Written::Range(range) => vec![range.clone()],
-        };
+        let keys = written.to_ranges();
         self.add_member(&mut state, storage, written)?;
         for key in keys {
             state.committed_keys.add(key);
@@ -346,16 +343,20 @@ impl Drop for Priority {
 }
 
 fn conflict_error(conflict: &Conflict) -> Error {
-    let message = match conflict {
+    let error = |message: String| {
+        Error::new(Code::WriteConflict, message)
+            .with_help("run the transaction again from the start, or let Db::transaction retry it")
+    };
+    match conflict {
         Conflict::Key { key, .. } => {
-            format!("transaction conflicts with a concurrent write at key {}", key::display(key))
+            let shown = key::display(key);
+            error(format!("transaction conflicts with a concurrent write at key {shown}"))
+                .with_key(key.clone())
         }
-        Conflict::TooOld => {
+        Conflict::TooOld => error(
             "cannot check the transaction for conflicts: too many keys were written while it was \
              open"
-                .to_owned()
-        }
-    };
-    Error::new(Code::WriteConflict, message)
-        .with_help("run the transaction again from the start, or let Db::transaction retry it")
+                .to_owned(),
+        ),
+    }
 }

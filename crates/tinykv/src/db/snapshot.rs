@@ -5,15 +5,17 @@
 
 use std::{collections::HashMap, fmt, sync::Arc};
 
+use client::TimeToLive;
 use storage::View;
 use types::{
-    Bytes,
+    Bytes, KeyRange,
     sync::{Mutex, RwLock},
 };
 
 use super::{
-    Iter, KeyBounds, bounds,
+    Iter, bounds,
     store::{Store, closed_error},
+    ttl,
 };
 use crate::Result;
 
@@ -52,6 +54,20 @@ impl Snapshot {
         self.read(|view| view.local_get(key))
     }
 
+    /// Returns the time that `key` had left when the snapshot was taken.
+    pub fn ttl(&self, key: impl AsRef<[u8]>) -> Result<TimeToLive> {
+        self.read(|view| view.local_key_ttl(key.as_ref())).map(ttl::remaining)
+    }
+
+    /// Returns the number of keys in `range`. The time is proportional to that number.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Snapshot::range`].
+    pub fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
+        let range = bounds::checked(self.0.store.api(), range.into())?;
+        self.read(|view| view.local_count(&range))
+    }
+
     /// Returns an iterator over all key-value pairs.
     pub fn iter(&self) -> Result<Iter> {
         self.range(..)
@@ -61,13 +77,13 @@ impl Snapshot {
     ///
     /// # Errors
     /// Returns an error if the range starts after its end, or if a bound is too long.
-    pub fn range(&self, range: impl KeyBounds) -> Result<Iter> {
-        Iter::new(self.clone(), bounds::half_open(&range)?)
+    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Iter> {
+        Iter::new(self.clone(), bounds::checked(self.0.store.api(), range.into())?)
     }
 
     /// Returns an iterator over the pairs whose keys start with `prefix`.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Iter> {
-        Iter::new(self.clone(), bounds::prefixed(prefix.as_ref()))
+        self.range(KeyRange::prefix(prefix))
     }
 
     /// Calls `read` with the view, unless the database is closed.

@@ -5,8 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use storage::Storage;
-use types::{ApiMode, Bytes, Code, RegionError, limits, sync::RwLock};
+use storage::{KvPair, Storage};
+use types::{ApiMode, Bytes, Cf, Code, RegionError, limits, sync::RwLock};
 
 use super::{
     Snapshot,
@@ -99,6 +99,15 @@ impl Store {
                 None => self.rounds.join(storage, written)?,
             };
             Ok(wait(write(storage))?)
+        })
+    }
+
+    /// Writes pairs in their stored encoding. The database must have no other users yet.
+    pub(super) fn import(&self, cf: Cf, pairs: Vec<KvPair>) -> Result<()> {
+        let bytes = pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum();
+        self.with_storage(|storage| {
+            self.pacing.wait(storage, bytes);
+            Ok(wait(storage.local_import(cf, pairs))?)
         })
     }
 

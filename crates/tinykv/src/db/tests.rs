@@ -1,6 +1,8 @@
 //! Tests that split and merge regions underneath a database. `tests/it/db.rs` has the tests that
 //! need only the public API.
 
+mod backups;
+mod scan_costs;
 mod short_runs;
 
 use std::{
@@ -13,7 +15,9 @@ use std::{
 use raftstore::store::RequestKind;
 use runtime::Rng;
 use tempfile::TempDir;
+use types::ApiMode;
 
+pub(super) use self::scan_costs::count_pairs;
 use super::*;
 
 type Model = BTreeMap<Bytes, Bytes>;
@@ -91,6 +95,16 @@ impl Generator {
         .into()
     }
 
+    /// Returns a range for a deletion, which in API mode v2 must start in a keyspace.
+    fn deleted_range(&mut self) -> KeyRange {
+        let start = self.key();
+        match pick(&mut self.rng, 8) {
+            0 => (start..).into(),
+            1 => (start.clone()..=self.key().max(start)).into(),
+            _ => KeyRange::prefix(start),
+        }
+    }
+
     /// Consumes `iter` from random ends, and compares it with the pairs that `is_wanted` selects.
     fn check(&mut self, mut iter: Iter, model: &Model, is_wanted: impl Fn(&Bytes) -> bool) {
         let mut expected = model.clone().into_iter().filter(|(key, _)| is_wanted(key));
@@ -134,6 +148,11 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
         3..7 => {
             let mut batch = db.batch();
             for _ in 0..pick(&mut random.rng, 60) {
+                if pick(&mut random.rng, 60) == 0 {
+                    let range = random.deleted_range();
+                    batch.delete_range(&range).unwrap();
+                    model.retain(|key, _| !range.contains(key));
+                }
                 let (key, value) = random.change();
                 match value.clone() {
                     Some(value) => batch.put(key.clone(), value).unwrap(),
@@ -146,7 +165,29 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
         7..10 => {
             let mut txn = db.begin().unwrap();
             let mut written = model.clone();
+            let mut iterators = Vec::new();
             for _ in 0..pick(&mut random.rng, 40) {
+                match pick(&mut random.rng, 20) {
+                    0 => {
+                        let range = random.deleted_range();
+                        txn.delete_range(&range).unwrap();
+                        written.retain(|key, _| !range.contains(key));
+                    }
+                    1 => iterators.push((txn.iter().unwrap(), written.clone())),
+                    2 => random.check(txn.iter().unwrap(), &written, |_| true),
+                    3..6 => {
+                        let Some((first, _)) = written.pop_first() else { continue };
+                        assert_eq!(txn.iter().unwrap().next().unwrap().unwrap().0, first);
+                        txn.delete(first).unwrap();
+                    }
+                    6..8 => {
+                        let Some((last, _)) = written.pop_last() else { continue };
+                        assert_eq!(txn.iter().unwrap().next_back().unwrap().unwrap().0, last);
+                        txn.delete(last).unwrap();
+                    }
+                    _ => {}
+                }
+
                 let (key, value) = random.change();
                 assert_eq!(txn.get(&key).unwrap().as_ref(), written.get(&key));
                 match value.clone() {
@@ -156,6 +197,10 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
                 apply(&mut written, (key, value));
             }
 
+            for (iter, earlier) in iterators {
+                random.check(iter, &earlier, |_| true);
+            }
+            assert_eq!(txn.count(..).unwrap(), written.len() as u64);
             let bounds = random.bounds();
             let prefix = random.key();
             random.check(txn.range(bounds.clone()).unwrap(), &written, within(&bounds));
@@ -176,7 +221,7 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
             let previous = model.get(&key).cloned();
             let expected = previous.clone().filter(|_| pick(&mut random.rng, 2) == 0);
             let swapped = db.compare_and_swap(key.clone(), expected.clone(), new.clone()).unwrap();
-            assert_eq!(swapped, (expected == previous, previous));
+            assert_eq!(swapped, (expected == previous, Previous(previous)));
             if swapped.0 {
                 apply(model, (key, new));
             }
@@ -197,6 +242,8 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
         _ => {
             let bounds = random.bounds();
             random.check(db.range(bounds.clone()).unwrap(), model, within(&bounds));
+            let count = model.keys().filter(|key| within(&bounds)(key)).count();
+            assert_eq!(db.count(bounds).unwrap(), count as u64);
         }
     }
 }
@@ -264,7 +311,7 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
     let set_epoch = |epoch: i64| {
         let mut batch = db.batch();
         for at in 0..ACCOUNTS {
-            batch.put(format!("{at:02}/epoch"), epoch.to_be_bytes().to_vec()).unwrap();
+            batch.put(format!("{at:02}/epoch"), epoch.to_be_bytes()).unwrap();
         }
         batch.commit().unwrap();
     };
@@ -295,7 +342,7 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                     db.transaction(|txn| {
                         for (key, amount) in keys.clone().into_iter().zip([-5, 5]) {
                             let balance = txn.get(&key)?.map_or(0, number) + amount;
-                            txn.put(key, balance.to_be_bytes().to_vec())?;
+                            txn.put(key, balance.to_be_bytes())?;
                         }
                         Ok(())
                     })
@@ -318,6 +365,12 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                     batch.put(format!("range/{at}"), "").unwrap();
                 }
                 batch.commit().unwrap();
+                db.transaction(|txn| {
+                    txn.delete_range("range/"..)?;
+                    txn.put("range/0", "replaced")?;
+                    txn.put("range/99", "replaced")
+                })
+                .unwrap();
                 db.delete_range("range/", "").unwrap();
             }
         });

@@ -3,14 +3,21 @@
 //! A transaction reads from a snapshot, buffers its writes in a batch and records the keys that it
 //! has read. `rounds.rs` validates those keys when the transaction commits.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
+use client::TimeToLive;
+use storage::RawChange;
 use types::{Bytes, KeyRange, key::RangeSet, sync::Mutex};
 
 use super::{
-    Batch, Iter, KeyBounds, Snapshot, bounds,
+    Batch, Iter, Snapshot, Ttl,
+    overlay::{Overlay, OverlayCopy},
     rounds::{Priority, Reads},
     store::Store,
+    ttl,
 };
 use crate::{Error, Result};
 
@@ -36,6 +43,8 @@ pub struct Transaction {
     round: u64,
     reads: ReadSet,
     writes: Batch,
+    /// The writes in the form that iterators need. A transaction without scans does not build it.
+    overlay: OnceLock<Arc<Mutex<Overlay>>>,
     priority: Option<Priority>,
 }
 
@@ -58,7 +67,7 @@ impl Transaction {
         let (snapshot, round) = store.begin()?;
         let reads = ReadSet::default();
         let writes = Batch::new(Arc::clone(store));
-        Ok(Transaction { snapshot, round, reads, writes, priority })
+        Ok(Transaction { snapshot, round, reads, writes, overlay: OnceLock::new(), priority })
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.
@@ -70,6 +79,30 @@ impl Transaction {
         let value = self.snapshot.get(key)?;
         self.reads.add(KeyRange::point(key));
         Ok(value)
+    }
+
+    /// Returns the time that `key` had left when the transaction began, or the TTL that the
+    /// transaction has given it.
+    pub fn ttl(&self, key: impl AsRef<[u8]>) -> Result<TimeToLive> {
+        let key = key.as_ref();
+        if let Some(change) = self.writes.change(key) {
+            let ttl_s = match change {
+                RawChange::Put { ttl_s, .. } => Some(*ttl_s),
+                RawChange::Delete => None,
+            };
+            return self.snapshot.read(|_| Ok(ttl::remaining(ttl_s)));
+        }
+        let ttl = self.snapshot.ttl(key)?;
+        self.reads.add(KeyRange::point(key));
+        Ok(ttl)
+    }
+
+    /// Returns the number of keys in `range`. A concurrent write to the range causes a conflict.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Transaction::range`].
+    pub fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
+        self.range(range)?.map(|pair| pair.map(|_| 1)).sum()
     }
 
     /// Returns an iterator over all key-value pairs. See [`Transaction::range`].
@@ -85,38 +118,54 @@ impl Transaction {
     ///
     /// # Errors
     /// Returns an error if the range starts after its end, or if a bound is too long.
-    pub fn range(&self, range: impl KeyBounds) -> Result<Iter> {
-        self.iterate(bounds::half_open(&range)?)
+    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Iter> {
+        let iter = self.snapshot.range(range)?;
+        let overlay = self.overlay.get_or_init(|| Arc::new(Mutex::new(self.writes.to_overlay())));
+        Ok(iter.in_transaction(OverlayCopy::of(overlay), self.reads.clone()))
     }
 
     /// Returns an iterator over the pairs whose keys start with `prefix`. See
     /// [`Transaction::range`].
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Iter> {
-        self.iterate(bounds::prefixed(prefix.as_ref()))
+        self.range(KeyRange::prefix(prefix))
     }
 
     /// Sets `key` to `value`.
     ///
     /// # Errors
     /// Returns the same errors as [`Batch::put`], and leaves the transaction unchanged.
-    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        self.writes.put(key, value)
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        self.put_with_ttl(key, value, Ttl::NONE)
     }
 
-    /// Sets `key` to `value` with a TTL of `ttl_s` seconds, counted from the commit. A TTL of 0
-    /// means that the key never expires.
+    /// Sets `key` to `value` with a [TTL](Ttl), counted from the commit.
     pub fn put_with_ttl(
         &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl_s: u64,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: impl Into<Ttl>,
     ) -> Result<()> {
-        self.writes.put_with_ttl(key, value, ttl_s)
+        self.writes.put_with_ttl(&key, value, ttl)?;
+        self.show_write(key.as_ref());
+        Ok(())
     }
 
     /// Deletes `key`. Does nothing if the key does not exist.
-    pub fn delete(&mut self, key: impl Into<Bytes>) -> Result<()> {
-        self.writes.delete(key)
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.writes.delete(&key)?;
+        self.show_write(key.as_ref());
+        Ok(())
+    }
+
+    /// Deletes all keys in `range`, as [`Batch::delete_range`] does. A concurrent write to the range
+    /// causes a conflict, also if it creates a key.
+    pub fn delete_range(&mut self, range: impl Into<KeyRange>) -> Result<()> {
+        let Some(range) = self.writes.deleted_range(range.into())? else { return Ok(()) };
+        self.writes.add_range(range.clone())?;
+        if let Some(overlay) = self.overlay.get() {
+            overlay.lock().delete_range(range);
+        }
+        Ok(())
     }
 
     /// Applies the writes atomically, and returns once they are durable. A transaction without
@@ -127,8 +176,8 @@ impl Transaction {
     /// are as for [`Batch::commit`].
     pub fn commit(mut self) -> Result<()> {
         let mut keys = self.reads.take();
-        for (key, _) in self.writes.changes(&KeyRange::all()) {
-            keys.add(KeyRange::point(key));
+        for range in self.writes.written() {
+            keys.add(range);
         }
         self.writes.write(Some((Reads { keys: &keys, since: self.round }, self.priority.as_ref())))
     }
@@ -136,10 +185,12 @@ impl Transaction {
     /// Discards the writes, as dropping the transaction does.
     pub fn rollback(self) {}
 
-    fn iterate(&self, range: KeyRange) -> Result<Iter> {
-        let writes = self.writes.changes(&range);
-        let writes = writes.map(|(key, change)| (key.clone(), change.value().cloned())).collect();
-        Ok(Iter::new(self.snapshot.clone(), range)?.in_transaction(writes, self.reads.clone()))
+    /// Makes later iterators see the last write to `key`.
+    fn show_write(&self, key: &[u8]) {
+        if let Some(overlay) = self.overlay.get() {
+            let value = self.writes.change(key).and_then(RawChange::value);
+            overlay.lock().write(&Bytes::copy_from_slice(key), value);
+        }
     }
 }
 

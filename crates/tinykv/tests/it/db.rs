@@ -1,11 +1,14 @@
 //! The embedded database, through its public API. `src/db/tests.rs` compares it with a model while
 //! regions split and merge.
 
-use std::{sync::Barrier, thread};
+use std::{sync::Barrier, thread, time::Duration};
 
 use tempfile::TempDir;
 use testkit::eventually_blocking;
-use tinykv::{ApiMode, Batch, Bytes, Cluster, Db, Iter, Result, Snapshot, Transaction};
+use tinykv::{
+    ApiMode, Batch, Bytes, Cluster, Db, Iter, KeyRange, Kind, Previous, Result, Snapshot,
+    TimeToLive, Transaction,
+};
 use types::{
     Code,
     limits::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX},
@@ -26,7 +29,7 @@ fn number(value: Option<Bytes>) -> u64 {
     value.map_or(0, |value| str::from_utf8(&value).unwrap().parse().unwrap())
 }
 
-fn increment(txn: &mut Transaction, key: &'static str) -> Result<()> {
+fn increment(txn: &mut Transaction, key: &str) -> Result<()> {
     let value = number(txn.get(key)?) + 1;
     txn.put(key, value.to_string())
 }
@@ -63,14 +66,102 @@ fn all_methods_share_one_key_space() -> Result<()> {
 }
 
 #[test]
+fn methods_take_borrowed_keys_values_and_ranges() -> Result<()> {
+    let (db, _dir) = open();
+    let owned = String::from("k/1");
+    let (text, bytes): (&str, &[u8]) = (&owned, owned.as_bytes());
+    db.put(text, b"v")?;
+    db.transaction(|txn| txn.put(b"k/2", bytes))?;
+
+    assert_eq!(db.compare_and_swap(&owned, None, text)?, (false, Previous(Some("v".into()))));
+    assert!(db.compare_and_swap(bytes, b"v", &owned)?.0);
+    assert!(db.compare_and_swap(text, db.get(text)?, 7_u64.to_be_bytes())?.0);
+    assert_eq!(keys(db.range(KeyRange::prefix("k/"))?), ["k/1", "k/2"]);
+    assert_eq!((db.count(..=bytes)?, db.count(&owned..)?), (1, 2));
+    db.delete_range(text, b"k/2")?;
+    assert_eq!(db.scan(bytes, "", 10)?, [("k/2".into(), "k/1".into())]);
+    Ok(())
+}
+
+#[test]
+fn range_deletion_is_ordered_among_the_writes_of_its_transaction() -> Result<()> {
+    let (db, dir) = open();
+    for key in ["a/1", "a/2", "b"] {
+        db.put(key, "old")?;
+    }
+
+    let mut txn = db.begin()?;
+    txn.put("a/3", "deleted again")?;
+    txn.delete_range(KeyRange::prefix("a/"))?;
+    txn.delete_range("b".."b")?;
+    txn.put("a/2", "new")?;
+    assert_eq!((txn.get("a/1")?, txn.ttl("a/3")?), (None, TimeToLive::NotFound));
+    assert_eq!(keys(txn.iter()?), ["a/2", "b"]);
+    assert_eq!(keys(db.iter()?), ["a/1", "a/2", "b"]);
+    txn.commit()?;
+
+    db.close()?;
+    let db = Db::open(&dir)?;
+    assert_eq!(db.scan("", "", 10)?, [("a/2".into(), "new".into()), ("b".into(), "old".into())]);
+    Ok(())
+}
+
+#[test]
+fn range_deletion_and_count_conflict_with_a_new_key_in_their_range() -> Result<()> {
+    let (db, _dir) = open();
+    for (concurrent, is_conflict) in [("b", false), ("a/new", true)] {
+        let mut deleter = db.begin()?;
+        let mut counter = db.begin()?;
+        deleter.delete_range(KeyRange::prefix("a/"))?;
+        let count = counter.count(KeyRange::prefix("a/"))?;
+        counter.put("count", count.to_string())?;
+        db.put(concurrent, "")?;
+
+        let expected = is_conflict.then(|| (Kind::Conflict, Some(concurrent.into())));
+        for txn in [counter, deleter] {
+            let failure = txn.commit().err().map(|error| (error.kind(), error.key().cloned()));
+            assert_eq!(failure, expected);
+        }
+    }
+    assert_eq!(keys(db.iter()?), ["a/new", "b", "count"]);
+    Ok(())
+}
+
+#[test]
+fn ttl_is_a_duration_or_a_number_of_seconds() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let db = Db::builder().with_ttl().open(&dir)?;
+    db.put_with_ttl("duration", "", Duration::from_hours(1))?;
+    db.put_with_ttl("seconds", "", 3600)?;
+    db.put_with_ttl("none", "", 0)?;
+    for ttl in [Duration::ZERO, Duration::MAX] {
+        assert_eq!(code(db.put_with_ttl("invalid", "", ttl)), Code::InvalidRequest);
+    }
+
+    let mut txn = db.begin()?;
+    for ttl in [db.ttl("duration")?, txn.ttl("seconds")?] {
+        assert!(matches!(ttl, TimeToLive::Seconds(60..=3600)), "{ttl:?}");
+    }
+    assert_eq!((db.ttl("none")?, db.ttl("invalid")?), (TimeToLive::Forever, TimeToLive::NotFound));
+    txn.put_with_ttl("none", "", Duration::from_millis(1500))?;
+    assert_eq!(txn.ttl("none")?, TimeToLive::Seconds(2));
+
+    // The transaction has read the TTL of this key, and nothing else of it.
+    db.put("seconds", "")?;
+    assert!(txn.commit().unwrap_err().is_conflict());
+    Ok(())
+}
+
+#[test]
 fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
     let (db, _dir) = open();
-    let writes: [&dyn Fn() -> Result<()>; 5] = [
+    let writes: [&dyn Fn() -> Result<()>; 6] = [
         &|| db.put("k", "1"),
-        &|| db.compare_and_swap("k", Some("1".into()), Some("2".into())).map(drop),
+        &|| db.compare_and_swap("k", "1", "2").map(drop),
         &|| db.transaction(|txn| increment(txn, "k")),
         &|| db.delete("k"),
         &|| db.delete_range("a", "l"),
+        &|| db.transaction(|txn| txn.delete_range("a"..="k")),
     ];
 
     for write in writes {
@@ -158,10 +249,10 @@ fn concurrent_counters_lose_no_update() {
                     }
                     let mut old = db.get("counter").unwrap();
                     loop {
-                        let new = Some((number(old.clone()) + 1).to_string().into());
+                        let new = (number(old.clone()) + 1).to_string();
                         match db.compare_and_swap("counter", old, new).unwrap() {
                             (true, _) => break,
-                            (false, current) => old = current,
+                            (false, Previous(current)) => old = current,
                         }
                     }
                 }
@@ -224,8 +315,11 @@ fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
     assert_eq!(code(txn.put("k", huge.clone())), Code::ValueTooLarge);
     assert_eq!(code(txn.get(&long)), Code::KeyTooLarge);
     assert_eq!(code(txn.range("b".."a")), Code::InvalidRequest);
+    assert_eq!(code(txn.delete_range("b".."a")), Code::InvalidRequest);
+    assert_eq!(code(txn.delete_range("a".."")), Code::InvalidRequest);
+    assert_eq!(code(txn.delete_range(&huge..)), Code::KeyTooLarge);
     assert!(txn.put_with_ttl("k", "v", 1).unwrap_err().help().contains("with_ttl()"));
-    txn.put(long[1..].to_vec(), "the longest key")?;
+    txn.put(&long[1..], "the longest key")?;
     txn.commit()?;
 
     assert_eq!(code(db.delete("")), Code::InvalidRequest);
@@ -302,6 +396,15 @@ fn transactions_span_keyspaces_but_range_deletions_do_not() -> Result<()> {
     assert_eq!(code(db.delete_range("", "")), Code::KeyspacePrefix);
     db.delete_range("r\0\0\x01", "")?;
     assert_eq!(keys(db.iter()?), [all[0], all[2]]);
+
+    // The last keyspace ends where all raw keys end.
+    let mut txn = db.begin()?;
+    txn.delete_range(all[0]..)?;
+    txn.delete_range(KeyRange::prefix(b"r\xff\xff\xff"))?;
+    assert_eq!(keys(txn.iter()?), [all[2]]);
+    assert_eq!(txn.count(b"r\xff\xff\xff"..)?, 0);
+    txn.commit()?;
+    assert_eq!(keys(db.iter()?), [all[2]]);
     Ok(())
 }
 
@@ -345,6 +448,20 @@ async fn directory_with_mvcc_data_is_rejected() -> Result<()> {
 }
 
 #[tokio::test]
+async fn backup_does_not_omit_transactional_keys() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let (data, backup) = (dir.path().join("data"), dir.path().join("backup"));
+    let cluster = Cluster::builder().api(ApiMode::V2).data_dir(&data).start().await?;
+    cluster.patient_client().await.txn().put("a", "1").await?;
+    cluster.shutdown().await?;
+
+    let db = Db::builder().configure(|config| config.storage.api = ApiMode::V2).open(&data)?;
+    assert_eq!(code(db.backup(&backup)), Code::Unsupported);
+    assert!(!backup.exists());
+    Ok(())
+}
+
+#[tokio::test]
 async fn directory_of_a_scheduler_group_is_rejected() -> Result<()> {
     let dir = TempDir::new().unwrap();
     Cluster::builder().schedulers(3).data_dir(dir.path()).start().await?.shutdown().await?;
@@ -358,10 +475,7 @@ mod kill {
         io::{BufRead, BufReader},
         path::Path,
         process::{Command, Stdio},
-        time::Duration,
     };
-
-    use types::KeyRange;
 
     use testkit::{block_on, command::Running};
 
@@ -372,6 +486,8 @@ mod kill {
     const WRITER_DIR: &str = "EMBEDDED_WRITER_DIR";
     const WRITERS: [&str; 2] = ["batch", "transaction"];
     const KEYS: usize = 100;
+    /// Each transaction replaces all keys with this prefix by one that ends with its number.
+    const SCRATCH: &str = "050/scratch/";
 
     /// Each writer repeatedly sets all of its keys to the next number, and then prints the number.
     /// The keys of the writers alternate, and regions split at a fraction of them.
@@ -402,14 +518,16 @@ mod kill {
         if writer == "batch" {
             let mut batch = db.batch();
             for key in keys() {
-                batch.put(key, value.to_owned())?;
+                batch.put(key, value)?;
             }
             return batch.commit();
         }
 
         db.transaction(|txn| {
+            txn.delete_range(KeyRange::prefix(SCRATCH))?;
+            txn.put(format!("{SCRATCH}{value}"), "")?;
             for key in keys() {
-                txn.put(key, value.to_owned())?;
+                txn.put(key, value)?;
             }
             Ok(())
         })
@@ -449,6 +567,12 @@ mod kill {
             let numbers: Vec<u64> = own.map(|(_, value)| number(Some(value.clone()))).collect();
             assert_eq!(numbers, [numbers[0]; KEYS], "a {writer} was applied in part");
             assert!(acknowledged <= numbers[0], "an acknowledged {writer} was lost");
+
+            if writer == "transaction" {
+                let scratch = pairs.iter().filter(|(key, _)| key.starts_with(SCRATCH.as_bytes()));
+                let scratch = scratch.map(|(key, _)| number(Some(key.slice(SCRATCH.len()..))));
+                assert_eq!(Vec::from_iter(scratch), [numbers[0]], "a range was deleted in part");
+            }
         }
     }
 
