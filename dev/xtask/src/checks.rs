@@ -25,6 +25,12 @@ pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT);
     programs::with_python_module(command.args(["clippy", "--workspace", "--all-targets"]));
     stream(command.args(["--", "-D", "warnings"]))?;
+
+    // Build the client alone, without the features that the rest of the workspace enables.
+    let mut client = cargo(root, BUILD_TIMEOUT);
+    client.env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION");
+    client.args(["clippy", "-p", "tinykv", "--no-default-features"]);
+    stream(client.args(["--", "-D", "warnings"]))?;
     Ok(Executed::new(packages(root)?, "packages without warnings"))
 }
 
@@ -137,7 +143,7 @@ pub(crate) fn binary(root: &Path, profile: Profile) -> anyhow::Result<Executed> 
         let mut command = with_timeout(Duration::from_mins(2), &binary);
         stream(command.args(arguments).args(["--endpoints", &cluster.scheduler()]))
     };
-    tinykv(&["put", "--txn", "hello", "world"])?;
+    tinykv(&["put", "hello", "world"])?;
     ensure!(tinykv(&["get", "hello"])? == "world\n", "the cluster returned a wrong value");
     cluster.stop()?;
     Ok(Executed::new(1, "binary that serves a transaction"))

@@ -1,7 +1,12 @@
 //! Checks the dependency tree of the tinykv binary. Test-only features must be disabled, and each
-//! networking library must have only one version. Also checks the Python module's features.
+//! networking library must have only one version. Also checks the Python module's features, and
+//! that a program can depend on the client alone.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::Duration,
+};
 
 use anyhow::{Context, ensure};
 
@@ -16,6 +21,10 @@ const TEST_FEATURES: [&str; 4] = ["testing", "sim", "mutants", "manual-driver"];
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
 
+/// The workspace crates that `tinykv` may depend on without its features. None is part of a server.
+const CLIENT_CRATES: [&str; 7] =
+    ["tinykv", "client", "encryption", "proto", "runtime", "tls", "types"];
+
 /// Checks the enabled features and the locked versions of tinykv's dependencies.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
@@ -24,6 +33,8 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
         findings.extend(test_features(&tree));
     }
     findings.extend(signal_feature(root)?);
+    let client_only = tree(root, &["-p", "tinykv", "--no-default-features", "-e", "normal"])?;
+    findings.extend(server_crates(&client_only));
 
     let lock =
         files.iter().find(|file| file.path == "Cargo.lock").and_then(|file| file.text.as_deref());
@@ -56,15 +67,23 @@ fn signal_feature(root: &Path) -> anyhow::Result<Option<Finding>> {
     Ok(has_signal.then(|| Finding::new("crates/python", "Tokio's feature signal is enabled")))
 }
 
+/// Reports the server's crates in `tree`, the output of `cargo tree` for the client alone.
+fn server_crates(tree: &str) -> Vec<Finding> {
+    let crates = workspace_crates(tree).into_iter().filter(|name| !CLIENT_CRATES.contains(name));
+    let message = "the crate is built for a program that needs only the client";
+    crates.map(|name| Finding::new(format!("crates/{name}"), message)).collect()
+}
+
+fn workspace_crates(tree: &str) -> BTreeSet<&str> {
+    let lines = tree.lines().filter(|line| line.contains(" (/"));
+    lines.filter_map(|line| line.split(' ').next()).collect()
+}
+
 /// Reports the test-only features that are enabled in `tree`, the output of `cargo tree`. Each line
 /// of `tree` is either `name v1.2.3 (path)` or `name feature "x"`. Only workspace crates are
 /// checked, because external crates may use the same feature names.
 fn test_features(tree: &str) -> Vec<Finding> {
-    let workspace_crates: Vec<&str> = tree
-        .lines()
-        .filter(|line| line.contains(" (/"))
-        .filter_map(|line| line.split(' ').next())
-        .collect();
+    let workspace_crates = workspace_crates(tree);
 
     let mut findings = Vec::new();
     for line in tree.lines() {
@@ -76,7 +95,7 @@ fn test_features(tree: &str) -> Vec<Finding> {
         };
 
         let feature = feature.trim_matches('"');
-        if workspace_crates.contains(&krate) && TEST_FEATURES.contains(&feature) {
+        if workspace_crates.contains(krate) && TEST_FEATURES.contains(&feature) {
             findings.push(Finding::new(
                 format!("crates/{krate}"),
                 format!("test-only feature {feature} is enabled in the tinykv binary"),
@@ -130,6 +149,13 @@ mod tests {
                 "test-only feature testing is enabled in the tinykv binary"
             )]
         );
+    }
+
+    #[test]
+    fn reports_server_crates_in_the_client_build() {
+        let tree = "tinykv v0.1.0 (/x)\nclient v0.1.0 (/x)\nengine v0.1.0 (/x)\nserver v1.0.0\n";
+        let message = "the crate is built for a program that needs only the client";
+        assert_eq!(server_crates(tree), [Finding::new("crates/engine", message)]);
     }
 
     #[test]
