@@ -1,5 +1,5 @@
-//! Uses tinykv as an embedded database: single writes, a batch, iterators, a snapshot and a
-//! transaction.
+//! Uses tinykv as an embedded database: single writes, a batch, iterators, a snapshot, a
+//! transaction and a backup.
 //!
 //! Run it with `cargo run -p tinykv --example embedded_db`. It also needs the tempfile crate.
 
@@ -34,10 +34,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     print("after the rename", db.prefix("user/")?)?;
     print("the last two, backwards", db.range("user/a"..)?.rev().take(2))?;
 
+    // A backup is a database of its own.
+    let backup = tempfile::tempdir()?;
+    db.backup(&backup)?;
     db.close()?;
-    let db = Db::open(dir.path())?;
+
+    let db = Db::open(&backup)?;
     assert_eq!(db.get("user/turing")?, Some("Wilmslow".into()));
-    println!("{} users after reopening", db.iter()?.count());
+    println!("the backup has {} users in {} bytes", db.count(..)?, db.disk_usage()?);
     Ok(())
 }
 
