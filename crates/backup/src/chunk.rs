@@ -6,11 +6,11 @@
 
 use std::{fmt, str::FromStr};
 
-use client::ExpiringPair;
+use client::{ExpiringPair, VersionedPair};
 use encryption::Keyring;
 use sha2::{Digest as _, Sha256};
 use types::{
-    Bytes, Code,
+    Bytes, Code, Deadline,
     codec::{self, DecodeError, Reader, Writer},
     key::display,
     limits,
@@ -87,6 +87,29 @@ pub struct Chunk {
     pub pairs: u64,
     /// The uncompressed size in bytes.
     pub bytes: u64,
+    /// Whether the chunk has a transactional key that expires.
+    pub has_deadlines: bool,
+}
+
+/// Converts a pair that was read from a cluster. A standby's suspended deadline becomes the real
+/// expiry time.
+pub(crate) fn expiring(pair: VersionedPair) -> ExpiringPair {
+    let expire_at_ms = pair.deadline.map(Deadline::unix_ms);
+    ExpiringPair { key: pair.key, value: pair.value, expire_at_ms }
+}
+
+/// Returns whether `pair` has expired at the Unix time `now_ms`. For the physical part of a
+/// timestamp, this agrees with [`Deadline::has_passed`].
+pub(crate) fn is_expired(pair: &ExpiringPair, now_ms: u64) -> bool {
+    pair.expire_at_ms.is_some_and(|at| at <= now_ms)
+}
+
+/// Returns the deadline of a transactional pair.
+pub(crate) fn deadline(pair: &ExpiringPair) -> crate::Result<Option<Deadline>> {
+    pair.expire_at_ms.map(Deadline::at_unix_ms).transpose().map_err(|error| {
+        let message = format!("cannot write {}: {error}", display(&pair.key));
+        client::Error::refused(Code::InvalidRequest, message).into()
+    })
 }
 
 /// Returns the uncompressed size of a pair in a chunk.

@@ -43,13 +43,15 @@ pub(crate) struct PendingChunk {
 }
 
 impl PendingChunk {
-    /// Hashes the contents and returns the chunk's manifest entry.
+    /// Hashes the contents and returns the chunk's manifest entry. The caller marks deadlines,
+    /// because the contents do not show the kind of key.
     pub(crate) fn to_chunk(&self, keyring: &Keyring) -> Chunk {
         Chunk {
             id: ChunkId::with_keys(keyring, &self.contents),
             start: self.start.clone(),
             pairs: self.pairs,
             bytes: self.contents.len() as u64,
+            has_deadlines: false,
         }
     }
 }

@@ -79,8 +79,8 @@ pub enum Error {
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
     /// The restore's target range contains a key that conflicts with the backup.
-    #[error("key {} exists in the cluster, but the backup lacks this key or has a different value for \
-         it", display(.0))]
+    #[error("key {} exists in the cluster, but the backup lacks this key or has a different value or \
+         deadline for it", display(.0))]
     Conflict(Bytes),
     /// The cluster and the backup define the policy with this ID differently.
     #[error("{0} {1:?} exists in the cluster, but the backup defines it differently")]

@@ -16,10 +16,11 @@ use crate::{
 pub fn files(input: &[u8]) {
     let [kind, number, payload @ ..] = input else { return };
     let mut file = Vec::new();
-    codec::put_record(&mut file, number % 4, payload);
+    codec::put_record(&mut file, number % 5, payload);
 
     let read_chunk = |file: &[u8], bytes| {
-        let chunk = Chunk { id: ChunkId::of(payload), start: Bytes::new(), pairs: 2, bytes };
+        let id = ChunkId::of(payload);
+        let chunk = Chunk { id, start: Bytes::new(), pairs: 2, bytes, has_deadlines: false };
         drop(chunk.decode(&Keyring::default(), file));
     };
     match kind % 8 {

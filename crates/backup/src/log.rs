@@ -17,8 +17,12 @@ use types::{
 
 use crate::{Header, KeySet, Manifest, chunk::EXPANSION_MAX};
 
-/// The format that this build writes, and the newest format that it reads.
+/// The format of a log's files, except for the segments that need [`DEADLINES_VERSION`].
 const VERSION: u8 = 1;
+
+/// The format of a segment with a transactional key that expires. It has the same layout, but
+/// earlier releases would drop the deadline.
+const DEADLINES_VERSION: u8 = 2;
 
 /// The number of resets that a head lists. Their keys take at most 1.6 MiB.
 const RESETS_MAX: usize = 100;
@@ -171,16 +175,22 @@ impl Head {
 }
 
 impl Segment {
+    /// Returns whether the segment puts a transactional key that expires.
+    pub(crate) fn has_deadlines(&self) -> bool {
+        self.records.iter().any(|record| record.key_set == KeySet::Txn && record.expires())
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = start_file(&self.header);
         out.u64(self.number).bytes(&self.previous_hash);
         out.u64(self.opened_ts.0).u64(self.written_ts.0).u64(self.checkpoint.0);
         out.bytes(&self.metadata.as_ref().map(Manifest::encode).unwrap_or_default());
-        finish_file(out.bytes(&encode_records(&self.records)))
+        out.bytes(&encode_records(&self.records));
+        finish_as(if self.has_deadlines() { DEADLINES_VERSION } else { VERSION }, &mut out)
     }
 
     pub(crate) fn decode(file: &[u8]) -> Result<Segment, DecodeError> {
-        let (header, mut reader) = open_file(file)?;
+        let (header, mut reader) = open_up_to(DEADLINES_VERSION, file)?;
         let segment = Segment {
             header,
             number: reader.u64()?,
@@ -207,6 +217,11 @@ impl Record {
             Change::Delete(key) => key,
             Change::Reset(range) => &range.start,
         }
+    }
+
+    /// Returns whether the record is a put with an expiry time.
+    pub(crate) fn expires(&self) -> bool {
+        matches!(&self.change, Change::Put(pair) if pair.expire_at_ms.is_some())
     }
 
     /// Returns the range of a reset of transactional keys.
@@ -295,16 +310,24 @@ pub(crate) fn start_file(header: &Header) -> Writer {
 }
 
 pub(crate) fn finish_file(payload: &mut Writer) -> Vec<u8> {
+    finish_as(VERSION, payload)
+}
+
+fn finish_as(version: u8, payload: &mut Writer) -> Vec<u8> {
     let mut file = Vec::new();
-    codec::put_record(&mut file, VERSION, &payload.finish());
+    codec::put_record(&mut file, version, &payload.finish());
     file
 }
 
 /// Validates a file of a log. Returns the log's header, and a reader for the other fields.
 pub(crate) fn open_file(file: &[u8]) -> Result<(Header, Reader<'_>), DecodeError> {
+    open_up_to(VERSION, file)
+}
+
+fn open_up_to(version_max: u8, file: &[u8]) -> Result<(Header, Reader<'_>), DecodeError> {
     let (version, payload, record_len) = codec::get_record(file)?;
-    if version > VERSION {
-        return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
+    if version > version_max {
+        return Err(DecodeError::Newer { found: version.into(), known: version_max.into() });
     }
     if record_len != file.len() {
         return Err(DecodeError::Invalid("log: trailing bytes"));

@@ -23,6 +23,9 @@ use crate::chunk::{Chunk, ChunkId};
 /// The format of a manifest with policies. Other manifests have the format of their [`KeyForm`].
 const POLICIES_FORMAT: u8 = 3;
 
+/// The format of a manifest whose chunks have deadlines, which earlier releases would drop.
+const DEADLINES_FORMAT: u8 = 4;
+
 /// The key encoding of a backup. The discriminant is the format of a manifest without policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -222,19 +225,35 @@ impl Manifest {
         self.sections.iter().flat_map(|section| &section.chunks)
     }
 
-    /// Encodes the manifest as a checksummed file.
+    /// Returns whether the backup has a transactional key that expires.
+    pub(crate) fn has_deadlines(&self) -> bool {
+        self.chunks().any(|chunk| chunk.has_deadlines)
+    }
+
+    /// Encodes the manifest as a checksummed file, in the oldest format that can hold it.
     pub fn encode(&self) -> Vec<u8> {
         let Header { cluster, api, backup_ts, keys } = self.header;
+        let format = if self.has_deadlines() {
+            DEADLINES_FORMAT
+        } else if self.policies.is_empty() {
+            keys as u8
+        } else {
+            POLICIES_FORMAT
+        };
+
         let mut out = Writer::new();
         out.u64(cluster.0).u8(api.to_byte()).u64(backup_ts.0).u64(self.sections.len() as u64);
         for Section { key_set, range, read_at_ms, chunks } in &self.sections {
             out.u8(key_set.to_byte()).bytes(&range.start).bytes(&range.end).u64(*read_at_ms);
             out.u64(chunks.len() as u64);
-            for Chunk { id, start, pairs, bytes } in chunks {
+            for Chunk { id, start, pairs, bytes, has_deadlines } in chunks {
                 for byte in id.0 {
                     out.u8(byte);
                 }
                 out.bytes(start).u64(*pairs).u64(*bytes);
+                if format >= DEADLINES_FORMAT {
+                    out.u8(u8::from(*has_deadlines));
+                }
             }
         }
         if keys == KeyForm::Full {
@@ -244,8 +263,7 @@ impl Manifest {
             }
         }
 
-        let format = if self.policies.is_empty() { keys as u8 } else { POLICIES_FORMAT };
-        if format == POLICIES_FORMAT {
+        if format >= POLICIES_FORMAT {
             out.u64(self.policies.len() as u64);
             for ((kind, id), definition) in &self.policies {
                 out.u8(*kind as u8).bytes(id.as_bytes()).bytes(definition);
@@ -263,10 +281,10 @@ impl Manifest {
     /// Returns an error if the file is corrupt or was written by a newer version.
     pub fn decode(file: &[u8]) -> Result<Manifest, DecodeError> {
         let (version, payload, record_len) = codec::get_record(file)?;
-        if version > POLICIES_FORMAT {
+        if version > DEADLINES_FORMAT {
             return Err(DecodeError::Newer {
                 found: version.into(),
-                known: POLICIES_FORMAT.into(),
+                known: DEADLINES_FORMAT.into(),
             });
         }
         if record_len != file.len() {
@@ -285,14 +303,14 @@ impl Manifest {
 
         let mut manifest = Manifest::new(Header { keys, ..header });
         for _ in 0..reader.u64()? {
-            manifest.sections.push(get_section(&mut reader)?);
+            manifest.sections.push(get_section(&mut reader, version)?);
         }
         if keys == KeyForm::Full {
             for _ in 0..reader.u64()? {
                 manifest.keyspaces.push(get_keyspace(&mut reader)?);
             }
         }
-        if version == POLICIES_FORMAT {
+        if version >= POLICIES_FORMAT {
             for _ in 0..reader.u64()? {
                 let kind =
                     PolicyKind::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("policy"))?;
@@ -343,15 +361,20 @@ pub(crate) fn split_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange>
     parts
 }
 
-fn get_section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
+fn get_section(reader: &mut Reader<'_>, format: u8) -> Result<Section, DecodeError> {
     let key_set = KeySet::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("key type"))?;
     let range = KeyRange { start: reader.owned()?, end: reader.owned()? };
     let read_at_ms = reader.u64()?;
     let mut chunks = Vec::new();
     for _ in 0..reader.u64()? {
         let id = reader.take(32)?.try_into().map_err(|_| DecodeError::Truncated)?;
-        let start = reader.owned()?;
-        chunks.push(Chunk { id: ChunkId(id), start, pairs: reader.u64()?, bytes: reader.u64()? });
+        chunks.push(Chunk {
+            id: ChunkId(id),
+            start: reader.owned()?,
+            pairs: reader.u64()?,
+            bytes: reader.u64()?,
+            has_deadlines: format >= DEADLINES_FORMAT && reader.u8()? != 0,
+        });
     }
     let mut bounds = chunks.iter().map(|chunk| &chunk.start);
     let is_in_order = bounds.clone().is_sorted() && bounds.all(|start| range.contains(start));
@@ -471,12 +494,29 @@ mod tests {
         }
     }
 
+    fn with_one_chunk(has_deadlines: bool) -> Manifest {
+        let id = ChunkId::of(b"a");
+        let chunks = vec![Chunk { id, start: "a".into(), pairs: 1, bytes: 1, has_deadlines }];
+        let sections = vec![Section { chunks, ..section(KeySet::Txn, "", "") }];
+        Manifest { sections, ..Manifest::new(HEADER) }
+    }
+
+    #[test]
+    fn only_deadlines_need_format_4() {
+        let older = with_one_chunk(false).encode();
+        let (format, older, _) = codec::get_record(&older).unwrap();
+        assert_eq!(format, 1);
+
+        let file = with_one_chunk(true).encode();
+        let (format, payload, _) = codec::get_record(&file).unwrap();
+        assert_eq!(format, 4);
+        assert_eq!(payload, [older, &[1], &0u64.to_be_bytes()].concat());
+        assert_eq!(Manifest::decode(&file), Ok(with_one_chunk(true)));
+    }
+
     #[test]
     fn decode_detects_bit_flips_and_truncation() {
-        let mut manifest = Manifest::new(HEADER);
-        let chunk = Chunk { id: ChunkId::of(b"a"), start: "a".into(), pairs: 1, bytes: 1 };
-        manifest.extend([Section { chunks: vec![chunk], ..section(KeySet::Txn, "", "") }]);
-        let file = manifest.encode();
+        let file = with_one_chunk(false).encode();
         for bit in 0..file.len() * 8 {
             let mut corrupt = file.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);

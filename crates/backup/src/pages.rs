@@ -4,7 +4,7 @@
 //! advance. A scan therefore starts with a small limit and adapts the limit to the pair sizes of
 //! the previous page. After a rejection, the scan reduces the limit.
 
-use client::Pair;
+use client::ExpiringPair;
 use types::{KeyRange, key::successor, limits};
 
 /// The target page size in bytes. The scan limit is derived from this size and from the average
@@ -15,7 +15,7 @@ const PAGE_BYTES: usize = 4 << 20;
 pub(crate) const INITIAL_LIMIT: usize = 64;
 
 /// Returns the scan limit that fills a page with pairs of the same average size as `pairs`.
-pub(crate) fn limit_for(pairs: &[Pair]) -> usize {
+pub(crate) fn limit_for(pairs: &[ExpiringPair]) -> usize {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
     let pairs_per_page = PAGE_BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
     pairs_per_page.clamp(1, limits::CLIENT_SCAN_PAGE)
@@ -53,7 +53,7 @@ impl Pages {
 
     /// Advances past `page` and adapts the limit. `scanned` is the requested range, which may end
     /// before the unread range does. Returns the range that the page covers completely.
-    pub(crate) fn advance(&mut self, scanned: KeyRange, page: &[Pair]) -> KeyRange {
+    pub(crate) fn advance(&mut self, scanned: KeyRange, page: &[ExpiringPair]) -> KeyRange {
         let mut covered = scanned;
         if let Some(last) = page.last() {
             // A full page says nothing about the keys after its last one.
@@ -84,11 +84,16 @@ impl Pages {
 mod tests {
     use super::*;
 
-    fn page(pairs: usize, bytes: usize) -> Vec<Pair> {
-        (0..pairs).map(|number| Pair::new(format!("{number:04}"), vec![0; bytes])).collect()
+    fn page(pairs: usize, bytes: usize) -> Vec<ExpiringPair> {
+        let pair = |number| ExpiringPair {
+            key: format!("{number:04}").into(),
+            value: vec![0; bytes].into(),
+            expire_at_ms: None,
+        };
+        (0..pairs).map(pair).collect()
     }
 
-    fn advance(pages: &mut Pages, page: &[Pair]) {
+    fn advance(pages: &mut Pages, page: &[ExpiringPair]) {
         let (range, _) = pages.next().unwrap();
         pages.advance(range, page);
     }

@@ -73,7 +73,13 @@ mod tests {
 
     fn backup(cluster: u64, ms: u64, ids: &[u8]) -> Manifest {
         let header = Header::new(ClusterId(cluster), ApiMode::V1, TimeStamp::compose(ms, 0));
-        let chunk = |&number| Chunk { id: id(number), start: "a".into(), pairs: 1, bytes: 1 };
+        let chunk = |&number| Chunk {
+            id: id(number),
+            start: "a".into(),
+            pairs: 1,
+            bytes: 1,
+            has_deadlines: false,
+        };
         let chunks = ids.iter().map(chunk).collect();
         let range = KeyRange::all();
         let section = Section { key_set: KeySet::Txn, range, read_at_ms: 0, chunks };

@@ -9,6 +9,7 @@ mod barrier;
 mod base;
 pub mod copy;
 mod cursors;
+mod defaults;
 mod feeds;
 mod follow;
 mod history;

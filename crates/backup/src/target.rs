@@ -6,10 +6,10 @@
 
 use std::cmp::Ordering;
 
-use client::{ExpiringPair, Pair};
-use types::{Bytes, KeyRange, key::prefix_end};
+use client::ExpiringPair;
+use types::{Bytes, KeyMode, KeyRange, key::prefix_end};
 
-use crate::{Chunk, KeySet, Manifest};
+use crate::{Chunk, KeySet, Manifest, chunk::is_expired};
 
 /// A rewrite rule that selects keys by prefix and replaces that prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Target {
 
     /// Returns the range of backup keys that the rule selects.
     pub fn source(&self) -> KeyRange {
-        KeyRange { start: self.from.clone(), end: prefix_end(&self.from).into() }
+        KeyRange::prefix(&self.from)
     }
 
     /// Rewrites a backup key to its key in the cluster. Returns `None` if the rule does not select
@@ -107,20 +107,27 @@ pub(crate) struct Changes {
     pub(crate) puts: Vec<ExpiringPair>,
     /// Keys that must be deleted from the cluster.
     pub(crate) deletes: Vec<Bytes>,
-    /// The first key in the cluster that the backup lacks, or whose value differs from the backup.
+    /// The first key in the cluster that the backup lacks, or that differs from the backup.
     pub(crate) conflict: Option<Bytes>,
 }
 
 /// Diffs the pairs `expected` from the backup against the pairs `existing` in the cluster. Both
-/// inputs must be sorted by key.
+/// inputs must be sorted by key. A pair that has expired by `now_ms` is not written.
 ///
-/// A pair that has expired by `now_ms` is not written. Stores round TTLs to whole seconds, so the
-/// cluster may still have the expired pair. This does not count as a conflict.
-pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u64) -> Changes {
+/// A transactional key has an exact deadline, which must match like its value. A raw scan returns
+/// no expiry times, and stores round raw TTLs to whole seconds. A raw key with a TTL is therefore
+/// always written, and it is no conflict if the cluster still has an expired one.
+pub(crate) fn changes(
+    key_mode: KeyMode,
+    expected: Vec<ExpiringPair>,
+    existing: &[ExpiringPair],
+    now_ms: u64,
+) -> Changes {
+    let is_raw = key_mode == KeyMode::Raw;
     let mut changes = Changes::default();
     let mut existing = existing.iter().peekable();
     for pair in expected {
-        let is_expired = pair.expire_at_ms.is_some_and(|at| at <= now_ms);
+        let is_expired = is_expired(&pair, now_ms);
         let mut is_present = false;
         while let Some(found) = existing.next_if(|found| found.key <= pair.key) {
             match found.key.cmp(&pair.key) {
@@ -128,7 +135,10 @@ pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u6
                     changes.conflict.get_or_insert_with(|| found.key.clone());
                     changes.deletes.push(found.key.clone());
                 }
-                _ if found.value == pair.value => is_present = true,
+                _ if is_raw && found.value == pair.value => {
+                    is_present = pair.expire_at_ms.is_none()
+                }
+                _ if *found == pair && !is_expired => is_present = true,
                 _ => {
                     changes.conflict.get_or_insert_with(|| found.key.clone());
                     // If the backup's pair has expired, no put will overwrite the cluster's value.
@@ -140,7 +150,7 @@ pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u6
             }
         }
 
-        if !is_expired && (!is_present || pair.expire_at_ms.is_some()) {
+        if !is_expired && !is_present {
             changes.puts.push(pair);
         }
     }
@@ -188,6 +198,7 @@ mod tests {
             start: start.into(),
             pairs: 1,
             bytes: 1,
+            has_deadlines: false,
         };
         let section = |start: &'static str, end: &'static str, chunks| Section {
             key_set: KeySet::Txn,
@@ -218,33 +229,56 @@ mod tests {
     #[test]
     fn diff_contains_only_differences() {
         let backup = || vec![expiring("b", "1", None), expiring("d", "2", None)];
-        let existing = |pairs: &[(&'static str, &'static str)]| -> Vec<Pair> {
-            pairs.iter().map(|&(key, value)| Pair::new(key, value)).collect()
+        let existing = |pairs: &[(&'static str, &'static str)]| -> Vec<ExpiringPair> {
+            pairs.iter().map(|&(key, value)| expiring(key, value, None)).collect()
         };
         let puts = backup();
-        assert_eq!(changes(backup(), &[], 0), Changes { puts, ..Changes::default() });
+        assert_eq!(changes(KeyMode::Txn, backup(), &[], 0), Changes { puts, ..Changes::default() });
         let all = existing(&[("b", "1"), ("d", "2")]);
-        assert_eq!(changes(backup(), &all, 0), Changes::default());
+        assert_eq!(changes(KeyMode::Txn, backup(), &all, 0), Changes::default());
         let others = existing(&[("a", "1"), ("b", "other"), ("c", "1"), ("d", "2"), ("e", "1")]);
         let expected = Changes {
             puts: backup()[..1].to_vec(),
             deletes: vec!["a".into(), "c".into(), "e".into()],
             conflict: Some("a".into()),
         };
-        assert_eq!(changes(backup(), &others, 0), expected);
+        assert_eq!(changes(KeyMode::Txn, backup(), &others, 0), expected);
     }
 
     #[test]
     fn newer_value_of_expired_key_is_deleted() {
-        let found = changes(vec![expiring("a", "1", Some(100))], &[Pair::new("a", "2")], 100);
+        let expected = vec![expiring("a", "1", Some(100))];
+        let found = changes(KeyMode::Raw, expected, &[expiring("a", "2", None)], 100);
         assert_eq!((found.puts, found.deletes), (vec![], vec![Bytes::from("a")]));
     }
 
     #[test]
-    fn expired_pair_is_skipped_without_conflict() {
+    fn expired_raw_pair_is_skipped_without_conflict() {
         let expected = vec![expiring("a", "1", Some(100)), expiring("b", "1", Some(200))];
-        let existing = [Pair::new("a", "1"), Pair::new("b", "1")];
+        let existing = [expiring("a", "1", None), expiring("b", "1", None)];
         let puts = expected[1..].to_vec();
-        assert_eq!(changes(expected, &existing, 100), Changes { puts, ..Changes::default() });
+        let found = changes(KeyMode::Raw, expected, &existing, 100);
+        assert_eq!(found, Changes { puts, ..Changes::default() });
+    }
+
+    #[test]
+    fn deadlines_must_match_exactly() {
+        let pair = |expire_at_ms| vec![expiring("a", "1", expire_at_ms)];
+        // The expected numbers of puts, deletes and conflicts at the time 100.
+        for (backup, cluster, expected) in [
+            (pair(Some(101)), pair(Some(101)), [0, 0, 0]),
+            (pair(Some(101)), vec![], [1, 0, 0]),
+            (pair(Some(100)), vec![], [0, 0, 0]),
+            (pair(Some(101)), pair(Some(102)), [1, 0, 1]),
+            (pair(None), pair(Some(102)), [1, 0, 1]),
+            (pair(Some(100)), pair(None), [0, 1, 1]),
+            // A standby has the key until the follower deletes it.
+            (pair(Some(100)), pair(Some(100)), [0, 1, 1]),
+        ] {
+            let Changes { puts, deletes, conflict } =
+                changes(KeyMode::Txn, backup.clone(), &cluster, 100);
+            let found = [puts.len(), deletes.len(), usize::from(conflict.is_some())];
+            assert_eq!(found, expected, "{backup:?} and {cluster:?}");
+        }
     }
 }

@@ -48,6 +48,9 @@ pub struct Standby {
     pub checkpoint_ts: TimeStamp,
     /// The checkpoint that is being replayed. The cluster holds no later change.
     pub target_ts: TimeStamp,
+    /// Whether the cluster may hold suspended deadlines, which a promotion must resume. Needs
+    /// feature level 9. Earlier releases reject such a state, so they cannot promote the cluster.
+    pub has_deadlines: bool,
 }
 
 impl Phase {
@@ -91,7 +94,11 @@ impl Standby {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new();
         out.u64(self.revision).u8(self.phase as u8).u64(self.token).u64(self.source.0);
-        out.u64(self.checkpoint_ts.0).u64(self.target_ts.0).finish()
+        out.u64(self.checkpoint_ts.0).u64(self.target_ts.0);
+        if self.has_deadlines {
+            out.u8(1);
+        }
+        out.finish()
     }
 
     /// Decodes the result of [`encode`](Standby::encode).
@@ -109,6 +116,7 @@ impl Standby {
             source: ClusterId(bytes.u64()?),
             checkpoint_ts: TimeStamp(bytes.u64()?),
             target_ts: TimeStamp(bytes.u64()?),
+            has_deadlines: bytes.remaining() > 0 && bytes.u8()? != 0,
         };
         bytes.finish()?;
         Ok(state)

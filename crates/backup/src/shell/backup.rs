@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, ExpiringPair, KeyLayout, Pair};
+use client::{Client, ExpiringPair, KeyLayout};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::RateLimiter;
 use tokio::time::{Instant, sleep};
@@ -375,8 +375,7 @@ impl Run<'_> {
             sleep(chunks.wait).await;
             let Some(page) = scanner.next().await? else { break };
             let mut bytes = 0;
-            for Pair { key, value } in page.pairs {
-                let pair = ExpiringPair { key, value, expire_at_ms: None };
+            for pair in page.pairs {
                 bytes += chunk::encoded_len(&pair);
                 chunks.push_txn(self, &pair).await?;
             }
@@ -489,6 +488,8 @@ impl Run<'_> {
 /// Splits the pairs of one key range into chunks and stores them.
 pub(super) struct ChunkWriter {
     chunker: Chunker,
+    /// Whether a transactional pair in `chunker` expires.
+    has_deadlines: bool,
     stored: Vec<Chunk>,
     /// The transactional sections that have a checkpoint.
     sections: Vec<Section>,
@@ -505,6 +506,7 @@ impl ChunkWriter {
         let chunker = Chunker::new(run.repository.keyring(), range.start.clone());
         ChunkWriter {
             chunker,
+            has_deadlines: false,
             stored: Vec::new(),
             sections: Vec::new(),
             section_start: range.start.clone(),
@@ -530,6 +532,7 @@ impl ChunkWriter {
     /// Appends a transactional pair, and ends the section before it if that is due.
     pub(super) async fn push_txn(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<()> {
         let starts_chunk = self.push(run, pair).await?;
+        self.has_deadlines |= pair.expire_at_ms.is_some();
         self.section_bytes += chunk::encoded_len(pair);
         if !starts_chunk || self.section_bytes < SECTION_BYTES {
             return Ok(());
@@ -546,15 +549,21 @@ impl ChunkWriter {
     /// Appends a pair, and returns whether it has completed the previous chunk.
     async fn push(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<bool> {
         let Some(pending) = self.chunker.push(pair) else { return Ok(false) };
-        self.stored.push(run.store_chunk(pending).await?);
+        self.store(run, pending).await?;
         Ok(true)
+    }
+
+    async fn store(&mut self, run: &Run<'_>, pending: PendingChunk) -> Result<()> {
+        let has_deadlines = std::mem::take(&mut self.has_deadlines);
+        self.stored.push(Chunk { has_deadlines, ..run.store_chunk(pending).await? });
+        Ok(())
     }
 
     /// Stores the buffered pairs. The next chunk starts at `next_start`.
     async fn flush(&mut self, run: &Run<'_>, next_start: Bytes) -> Result<()> {
         let next = Chunker::new(run.repository.keyring(), next_start);
         if let Some(pending) = std::mem::replace(&mut self.chunker, next).finish() {
-            self.stored.push(run.store_chunk(pending).await?);
+            self.store(run, pending).await?;
         }
         Ok(())
     }

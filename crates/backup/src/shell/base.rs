@@ -3,10 +3,13 @@
 //! The new backup is self-contained, and does not depend on the base manifest. It references the
 //! base's chunks for ranges with no writes since the base timestamp. For other ranges, it merges
 //! the base's unchanged pairs with the new values. Only the new values are read from the cluster.
+//!
+//! A store lists a key that has expired since the base like a deleted one, and does not count it as
+//! unchanged.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use client::{Client, ExpiringPair, Pair};
+use client::Client;
 use tokio::time::sleep;
 use types::{Bytes, KeyRange, TimeStamp};
 
@@ -18,7 +21,7 @@ use super::{
 };
 use crate::{
     Chunk, Error, Header, KeySet, Result,
-    chunk::encoded_len,
+    chunk::{encoded_len, expiring},
     pages::{INITIAL_LIMIT, limit_for},
     target::{Step, steps, within},
 };
@@ -125,7 +128,7 @@ impl Base {
         let found = changed_keys(run, range, self.header.backup_ts, chunk.pairs).await?;
         let Some((keys, unchanged_count)) = found else { return Ok(false) };
 
-        // Reuse the stored chunk if none of its keys has changed.
+        // Reuse the stored chunk if none of its keys has changed or expired.
         if keys.is_empty() && unchanged_count == chunk.pairs {
             let chunk = Chunk { start: range.start.clone(), ..chunk.clone() };
             chunks.append_stored(run, chunk, range.end.clone()).await?;
@@ -153,17 +156,16 @@ impl Base {
         while !remaining.is_empty() {
             let (batch, rest) = remaining.split_at(limit.min(remaining.len()));
             sleep(chunks.wait).await;
-            let found =
-                with_retries(async || snapshot.batch_get(batch.iter().cloned()).await).await?;
+            let found = with_retries(async || snapshot.batch_get_versioned(batch).await).await?;
+            let found: Vec<_> = found.into_iter().map(expiring).collect();
             remaining = rest;
             limit = limit_for(&found);
 
             let mut bytes = 0;
-            for Pair { key, value } in found {
-                while let Some(old) = unchanged.next_if(|old| old.key < key) {
+            for pair in found {
+                while let Some(old) = unchanged.next_if(|old| old.key < pair.key) {
                     chunks.push_txn(run, &old).await?;
                 }
-                let pair = ExpiringPair { key, value, expire_at_ms: None };
                 bytes += encoded_len(&pair);
                 chunks.push_txn(run, &pair).await?;
             }

@@ -84,8 +84,8 @@ pub struct Summary {
     pub new_keyspaces: Vec<String>,
     /// The reason why GC barriers remain in the source until they expire, if they do.
     pub cleanup_error: Option<String>,
-    /// A warning, if the target has not recorded where its history begins.
-    pub history_warning: Option<String>,
+    /// The ways in which the target does not behave like the source.
+    pub warnings: Vec<String>,
 }
 
 /// The failure of a copy.
@@ -150,7 +150,7 @@ pub fn copy<'a>(
             barriers::renew(source, &barrier).await?;
             let tasks = plan::tasks(source, &key_sets, &routes, read_ts).await?;
             let run = Run::new(source, target, options, progress, read_ts);
-            let summary = run.execute(&tasks, &routes.create).await?;
+            let mut summary = run.execute(&tasks, &routes.create).await?;
 
             // TiKV accepts reads below the safe point, so check that the snapshot was intact.
             barriers::renew(source, &barrier).await?;
@@ -161,8 +161,8 @@ pub fn copy<'a>(
             }
             let ranges = history::ranges(&routes);
             let recorded = history::record(&target.client, &ranges, read_ts, History::Begins).await;
-            let history_warning = recorded.map_err(|error| Error::at(target.name, error))?;
-            Ok(Summary { history_warning, ..summary })
+            summary.warnings.extend(recorded.map_err(|error| Error::at(target.name, error))?);
+            Ok(summary)
         };
         let result: Result<Summary> = tokio::select! {
             result = work => result,

@@ -3,8 +3,8 @@
 use client::{Client, ExpiringPair, RawExport, ScanOptions, Scanner};
 use types::{Cf, KeyRange, key::successor};
 
-use super::retry::RetryBudget;
-use crate::{Error, KeySet, Result};
+use super::{retry::RetryBudget, scan::next_page};
+use crate::{Error, KeySet, Result, chunk::expiring};
 
 /// A reader that returns the pairs of a key range in batches.
 #[derive(Debug)]
@@ -57,17 +57,8 @@ impl PairReader {
     pub async fn next(&mut self) -> Result<Option<Vec<ExpiringPair>>> {
         match &mut self.0 {
             Kind::Txn(scanner) => {
-                let mut budget = RetryBudget::new();
-                let page = loop {
-                    match scanner.next_page().await {
-                        Ok(page) => break page,
-                        Err(error) => budget.wait(error).await?,
-                    }
-                };
-
-                let without_ttl =
-                    |client::Pair { key, value }| ExpiringPair { key, value, expire_at_ms: None };
-                Ok(page.map(|page| page.into_iter().map(without_ttl).collect()))
+                let page = next_page(scanner).await?;
+                Ok(page.map(|page| page.into_iter().map(expiring).collect()))
             }
             Kind::Raw(raw) => raw.next().await,
         }

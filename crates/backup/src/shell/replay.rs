@@ -60,6 +60,8 @@ pub(super) struct Replay {
     /// The base, with the keyspaces and policies at `ts`.
     pub(super) manifest: Manifest,
     pub(super) overlay: Overlay,
+    /// Whether the base or the overlay may have a transactional key that expires.
+    pub(super) has_deadlines: bool,
     /// The last checkpoint that was recorded before `ts`.
     complete_ts: TimeStamp,
     /// Whether a raw change was skipped. It may have been written any time after `complete_ts`.
@@ -85,6 +87,7 @@ impl Replay {
             ts: manifest.header.backup_ts,
             raw_ts: None,
             complete_ts: manifest.header.backup_ts,
+            has_deadlines: manifest.has_deadlines(),
             manifest,
             overlay: Overlay::new(BUFFER_BYTES),
             has_later_raw_changes: false,
@@ -182,6 +185,7 @@ impl Replay {
             }
         }
         self.checkpoint = segment.checkpoint;
+        self.has_deadlines |= segment.has_deadlines();
 
         let written_ts = segment.written_ts;
         for record in segment.records {

@@ -9,12 +9,15 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use client::{Client, ClusterState, ExpiringPair, Pair, shell::policy::PolicyKind};
+use client::{
+    Client, ClusterState, ExpiringPair, keyspace::DEFAULT_NAME, shell::policy::PolicyKind,
+};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
 
 use super::{
     Progress, Repository,
+    defaults::{self, Extent},
     history::{self, History},
     overlay::Overlay,
     policies::{self, Outcome, Placement},
@@ -26,8 +29,8 @@ use super::{
     write::{time_for_ttls, write, write_missing},
 };
 use crate::{
-    Error, KeySet, Manifest, Result, Target,
-    chunk::check_storable,
+    Error, KeyForm, KeySet, Manifest, Result, Target,
+    chunk::{check_storable, is_expired},
     routes::{self, Blocked, Route},
     target::{Changes, Step, changes, steps, within},
 };
@@ -57,8 +60,8 @@ pub struct RestoreOptions {
     pub is_dry_run: bool,
 }
 
-/// How a restore treats an existing key that the backup lacks, or whose value differs from the
-/// backup.
+/// How a restore treats an existing key that the backup lacks, or whose value or deadline differs
+/// from the backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnConflict {
@@ -76,8 +79,8 @@ pub enum OnConflict {
 pub struct RestoreSummary {
     /// The number of selected pairs in the backup.
     pub read: u64,
-    /// The number of pairs written. Pairs that already matched the backup and have no TTL are
-    /// skipped.
+    /// The number of pairs written. Expired pairs are skipped. So are those that already matched
+    /// the backup, except for raw pairs with a TTL.
     pub written: u64,
     /// The number of keys deleted.
     pub removed: u64,
@@ -131,10 +134,12 @@ pub(super) async fn restore_pinned(
         routes::plan(manifest, &options.target, options.keyspace.as_deref(), keyspaces.as_deref())?;
     let mut warnings = Vec::from_iter(replay.check_exact(&plan)?);
     let raw_complete_ts = replay.raw_complete_ts();
+    let has_deadlines = replay.has_deadlines;
     let run = Run {
         client,
         repository,
         overlay: Arc::new(replay.overlay),
+        source_ts: replay.ts,
         options,
         progress,
         read: AtomicU64::new(0),
@@ -164,6 +169,10 @@ pub(super) async fn restore_pinned(
     let key_modes = run.key_modes(*state, &tasks).await?;
     tasks.retain(|(step, _)| key_modes.contains(&step.key_set.key_mode()));
 
+    if has_deadlines && !client.supports_deadlines().await? {
+        run.check_deadlines(&tasks).await?;
+    }
+
     // Fail before the first write if a chunk is missing.
     let stored_chunks = repository.chunks().await?;
     let mut needed = tasks.iter().filter_map(|(step, _)| step.chunk.as_ref());
@@ -185,7 +194,10 @@ pub(super) async fn restore_pinned(
         run.run_pass(&tasks, Pass::Write).await?;
     } else {
         for keyspace in &plan.create {
-            with_retries(async || client.create_keyspace(keyspace).await).await?;
+            with_retries(async || client.create_keyspace(&keyspace.for_copy()).await).await?;
+        }
+        if state.api_mode == ApiMode::V2 {
+            warnings.extend(run.restore_defaults(manifest).await?);
         }
         for batch in tasks.chunks(STEPS_PER_BATCH) {
             // Spreading only speeds up the restore. If the cluster has a problem, the writes report it.
@@ -234,6 +246,8 @@ struct Run<'a> {
     client: &'a Client,
     repository: &'a Repository,
     overlay: Arc<Overlay>,
+    /// The source's timestamp that is restored.
+    source_ts: TimeStamp,
     options: &'a RestoreOptions,
     progress: &'a Progress,
     read: AtomicU64,
@@ -284,6 +298,36 @@ impl Run<'_> {
                 Err(client::Error::refused(Code::KeyModeConflict, message).into())
             }
         }
+    }
+
+    /// Fails if `tasks` have a future deadline that the cluster's feature level does not allow.
+    async fn check_deadlines(&self, tasks: &[(Step, &Target)]) -> Result<()> {
+        let now_ms = self.client.timestamp().await?.physical_ms();
+        let needs_deadline =
+            |pair: &ExpiringPair| pair.expire_at_ms.is_some() && !is_expired(pair, now_ms);
+        for (step, _) in tasks.iter().filter(|(step, _)| step.key_set == KeySet::Txn) {
+            if self.source_pairs(step).await?.iter().any(needs_deadline) {
+                return Ok(self.client.require_deadlines().await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the restored keyspaces the default kind of key of their source. Returns warnings.
+    async fn restore_defaults(&self, manifest: &Manifest) -> Result<Vec<String>> {
+        let RestoreOptions { target, keyspace, on_conflict, .. } = self.options;
+        let has_prefix = *target != Target::all();
+        let is_complete = manifest.header.keys == KeyForm::Full
+            && !has_prefix
+            && *on_conflict != OnConflict::Keep;
+        let extent = if is_complete { Extent::AllKeys } else { Extent::SomeKeys };
+
+        let selected = keyspace.as_deref().or(has_prefix.then_some(DEFAULT_NAME));
+        let is_txn = manifest.header.api == ApiMode::V1
+            && manifest.sections.iter().all(|section| section.key_set == KeySet::Txn);
+        let key_mode = if is_txn { KeyMode::Txn } else { KeyMode::Raw };
+        let wanted = defaults::of_source(&manifest.keyspaces, selected, key_mode);
+        defaults::adopt(self.client, &wanted, extent).await
     }
 
     /// Restores the backup's policies. Placement rules move with their keys. The other policies
@@ -391,8 +435,14 @@ impl Run<'_> {
             let in_page: Vec<_> = std::iter::from_fn(|| expected.next_if(is_before)).collect();
             let read = in_page.len() as u64;
 
-            let now_ms = time_for_ttls(self.client, &in_page).await?;
-            let changes = changes(in_page, &page.pairs, now_ms);
+            let now_ms = match step.key_set {
+                KeySet::Raw(_) => time_for_ttls(self.client, &in_page).await?,
+                // The source may have renewed a key after the standby's checkpoint.
+                KeySet::Txn if self.client.is_standby_follower() => self.source_ts.physical_ms(),
+                // Expiry is judged in the scanned snapshot, so it causes no conflict.
+                KeySet::Txn => now.physical_ms(),
+            };
+            let changes = changes(step.key_set.key_mode(), in_page, &page.pairs, now_ms);
             if self.options.on_conflict == OnConflict::Fail
                 && let Some(key) = changes.conflict
             {
@@ -437,7 +487,12 @@ impl Run<'_> {
 
     /// Applies `changes` to one scanned page of the cluster. `existing` holds the pairs that the
     /// page currently contains.
-    async fn write(&self, key_set: KeySet, changes: Changes, existing: &[Pair]) -> Result<()> {
+    async fn write(
+        &self,
+        key_set: KeySet,
+        changes: Changes,
+        existing: &[ExpiringPair],
+    ) -> Result<()> {
         let Changes { mut puts, deletes, conflict } = changes;
         let keep_existing = self.options.on_conflict == OnConflict::Keep;
         if keep_existing {

@@ -1,10 +1,10 @@
 //! Scans a key range of a cluster page by page, with retries.
 
-use client::{Client, Pair, RawClient, Snapshot};
+use client::{Client, Direction, ExpiringPair, Pair, RawClient, Snapshot, VersionedPair};
 use types::{Code, KeyMode, KeyRange, TimeStamp, limits};
 
 use super::retry::RetryBudget;
-use crate::{KeySet, Result, pages::Pages};
+use crate::{KeySet, Result, chunk::expiring, pages::Pages};
 
 /// The data that a scan reads.
 #[derive(Clone, Debug)]
@@ -13,7 +13,7 @@ pub(super) enum Source {
     Txn(Snapshot),
     /// Like `Txn`, in a TiKV cluster with API v2, which restricts the bounds of a scan.
     TikvV2Txn(Snapshot),
-    /// The latest values of raw keys.
+    /// The latest values of raw keys, without their expiry times.
     Raw(RawClient),
 }
 
@@ -33,12 +33,17 @@ impl Source {
         }
     }
 
-    async fn scan(&self, range: KeyRange, limit: usize) -> client::Result<Vec<Pair>> {
-        match self {
-            Source::Txn(snapshot) => snapshot.scan(range, limit).await,
-            Source::TikvV2Txn(snapshot) => snapshot.scan(within_first_byte(range), limit).await,
-            Source::Raw(raw) => raw.scan(range, limit).await,
-        }
+    async fn scan(&self, range: KeyRange, limit: usize) -> client::Result<Vec<ExpiringPair>> {
+        let (snapshot, range) = match self {
+            Source::Txn(snapshot) => (snapshot, range),
+            Source::TikvV2Txn(snapshot) => (snapshot, within_first_byte(range)),
+            Source::Raw(raw) => {
+                let convert = |Pair { key, value }| ExpiringPair { key, value, expire_at_ms: None };
+                return Ok(raw.scan(range, limit).await?.into_iter().map(convert).collect());
+            }
+        };
+        let pairs = snapshot.scan_versioned(range, limit, Direction::Forward, false).await?;
+        Ok(pairs.into_iter().map(expiring).collect())
     }
 }
 
@@ -55,7 +60,7 @@ pub(super) struct Scanner {
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) range: KeyRange,
-    pub(super) pairs: Vec<Pair>,
+    pub(super) pairs: Vec<ExpiringPair>,
 }
 
 impl Scanner {
@@ -105,6 +110,17 @@ impl Scanner {
         }
         let pairs = self.source.scan(range.clone(), limit).await?;
         Ok(Page { range: self.pages.advance(range, &pairs), pairs })
+    }
+}
+
+/// Returns the next page of one of the client's own scanners, with retries.
+pub(super) async fn next_page(scanner: &mut client::Scanner) -> Result<Option<Vec<VersionedPair>>> {
+    let mut budget = RetryBudget::new();
+    loop {
+        match scanner.next_versioned_page().await {
+            Ok(page) => return Ok(page),
+            Err(error) => budget.wait(error).await?,
+        }
     }
 }
 

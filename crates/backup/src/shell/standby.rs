@@ -8,10 +8,12 @@
 //! 2. The cluster holds all changes up to `checkpoint_ts`, and none after `target_ts`. A replay from
 //!    `checkpoint_ts` to `target_ts` or later therefore ends at a consistent state (`follower.rs`).
 //! 3. Every snapshot that a reader can get holds whole transactions of the source (`apply.rs`).
+//! 4. No transactional key expires by the standby's clock before the promotion (`deadlines.rs`).
 
 mod apply;
 mod checks;
 mod claim;
+mod deadlines;
 mod follower;
 mod gc;
 pub(super) mod snapshot;
@@ -73,6 +75,8 @@ pub enum Notice {
     WaitingForStores(Vec<StoreId>),
     /// The cluster's timestamps are this far behind the replayed data.
     WaitingForTso(Duration),
+    /// The promotion has started to rewrite the transactional keys that expire.
+    ResumingDeadlines,
 }
 
 /// A receiver of notices.
@@ -145,13 +149,26 @@ pub fn promote<'a>(
 /// Like [`promote`], but replays nothing. [`Standby::is_consistent`] tells whether the data ends
 /// at a checkpoint.
 ///
+/// A rebuilt scheduler forgets that its cluster was a standby. The call then only resumes the
+/// deadlines, and returns the phase [`Phase::Off`].
+///
 /// # Errors
 /// Returns an error if the cluster is unavailable or is not a standby.
 pub fn force_promote<'a>(
     client: &'a Client,
     report: Report<'a>,
 ) -> LocalBoxFuture<'a, Result<Standby>> {
-    Box::pin(async move { open(Claim::for_promotion(client, report).await?, report).await })
+    Box::pin(async move {
+        let (_, client) = &whole_cluster(client).await?;
+        let state = claim::read(client).await?;
+        if state.phase == Phase::Off
+            && client.supports_deadlines().await?
+            && deadlines::resume(client).await? > 0
+        {
+            return Ok(state);
+        }
+        open(Claim::for_promotion(client, report).await?, report).await
+    })
 }
 
 async fn start_following(
@@ -221,6 +238,13 @@ async fn open(mut claim: Claim, report: Report<'_>) -> Result<Standby> {
         let behind = Duration::from_millis(target_ms - now_ms + 1);
         report(Notice::WaitingForTso(behind));
         sleep(behind.min(RETRY_INTERVAL)).await;
+    }
+
+    if claim.state().has_deadlines {
+        // Readers would see the keys of one transaction expire in different batches.
+        report(Notice::ResumingDeadlines);
+        claim.close(report).await?;
+        deadlines::resume(claim.client()).await?;
     }
 
     // Without this record, TiDB could resume a flashback of the source and erase the data.

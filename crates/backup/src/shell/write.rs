@@ -1,15 +1,18 @@
 //! Writes pairs into a cluster. Every write is idempotent, so a write with an unknown outcome is
 //! simply retried.
+//!
+//! A transactional key keeps its deadline exactly. If the deadline passes before the commit, the put
+//! acts as a deletion. A standby's follower writes suspended deadlines (`standby/deadlines.rs`).
 
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{AmbiguousWrites, Client, ExpiringPair, Pair, TxnClient, chunks};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{Bytes, Code, key::display};
+use types::{Bytes, Deadline};
 
 use super::retry::with_retries;
-use crate::{KeySet, Result};
+use crate::{KeySet, Result, chunk::deadline};
 
 /// The number of concurrent compare-and-swap requests in [`write_missing`]. Concurrent writes share
 /// an fsync.
@@ -18,8 +21,28 @@ const CAS_CONCURRENCY: usize = 32;
 /// The timeout of [`write_atomically`], which may commit half a million keys.
 const LARGE_TXN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A key with its new value, or with `None` to delete it.
-pub(super) type Mutation = (Bytes, Option<Bytes>);
+/// A put or a deletion of a transactional key.
+pub(super) struct Mutation {
+    pub(super) key: Bytes,
+    /// The new value, or `None` to delete the key.
+    value: Option<Bytes>,
+    deadline: Option<Deadline>,
+}
+
+impl Mutation {
+    /// Creates the put with which `client` stores `pair`.
+    pub(super) fn put(client: &Client, pair: ExpiringPair) -> Result<Mutation> {
+        let mut deadline = deadline(&pair)?;
+        if client.is_standby_follower() {
+            deadline = deadline.map(Deadline::suspend);
+        }
+        Ok(Mutation { key: pair.key, value: Some(pair.value), deadline })
+    }
+
+    pub(super) fn delete(key: Bytes) -> Mutation {
+        Mutation { key, value: None, deadline: None }
+    }
+}
 
 /// Returns the time by which the cluster expires keys, in Unix milliseconds. A wrong local clock
 /// would drop live keys, and give the others a wrong TTL.
@@ -37,7 +60,7 @@ pub(super) async fn cluster_time_ms(client: &Client) -> Result<u64> {
     Ok(ts_ms.saturating_sub(ahead_ms.unwrap_or(0).max(0).cast_unsigned()))
 }
 
-/// Returns the time from which to compute the TTLs of `pairs`, or 0 if none of them expires.
+/// Returns the time from which to compute the TTLs of raw `pairs`, or 0 if none of them expires.
 pub(super) async fn time_for_ttls(client: &Client, pairs: &[ExpiringPair]) -> Result<u64> {
     let has_ttls = pairs.iter().any(|pair| pair.expire_at_ms.is_some());
     if has_ttls { cluster_time_ms(client).await } else { Ok(0) }
@@ -46,8 +69,7 @@ pub(super) async fn time_for_ttls(client: &Client, pairs: &[ExpiringPair]) -> Re
 /// Writes `puts` and deletes the keys in `deletes`, in batches.
 ///
 /// # Errors
-/// Returns an error if a batch fails, in which case earlier batches remain written. Returns
-/// `TtlNotEnabled` before any write if a transactional pair has an expiry time.
+/// Returns an error if a batch fails, in which case earlier batches remain written.
 pub fn write(
     client: &Client,
     key_set: KeySet,
@@ -55,12 +77,12 @@ pub fn write(
     deletes: Vec<Bytes>,
 ) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let now_ms = time_for_ttls(client, &puts).await?;
+        let now_ms = if key_set == KeySet::Txn { 0 } else { time_for_ttls(client, &puts).await? };
         write_at(client, key_set, puts, deletes, now_ms).await
     })
 }
 
-/// Like [`write()`], for expiry times on a clock that now reads `now_ms`.
+/// Like [`write()`], for raw expiry times on a clock that now reads `now_ms`.
 pub(super) fn write_at(
     client: &Client,
     key_set: KeySet,
@@ -72,7 +94,7 @@ pub(super) fn write_at(
         let ttl = remaining_ttl(now_ms);
         let KeySet::Raw(cf) = key_set else {
             let txns = client.txn();
-            for batch in batches(puts, deletes)? {
+            for batch in batches(client, puts, deletes)? {
                 with_retries(async || commit(&txns, &batch).await).await?;
             }
             txns.idle().await;
@@ -80,13 +102,14 @@ pub(super) fn write_at(
         };
 
         let raw = client.raw().with_cf(cf).with_ambiguous_writes(AmbiguousWrites::Retry);
-        let with_ttl =
-            |pair: &ExpiringPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
+        let with_ttl = |pair: &ExpiringPair| {
+            (Pair { key: pair.key.clone(), value: pair.value.clone() }, ttl(pair))
+        };
         if !puts.is_empty() {
             with_retries(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
         }
         if !deletes.is_empty() {
-            with_retries(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
+            with_retries(async || raw.batch_delete(&deletes).await).await?;
         }
         Ok(())
     })
@@ -110,7 +133,7 @@ pub(super) async fn write_missing(
     let mut written = 0;
     let KeySet::Raw(cf) = key_set else {
         let txns = client.txn();
-        for batch in batches(puts, Vec::new())? {
+        for batch in batches(client, puts, Vec::new())? {
             written += with_retries(async || commit_missing(&txns, &batch).await).await?;
         }
         txns.idle().await;
@@ -122,10 +145,8 @@ pub(super) async fn write_missing(
     let swaps = stream::iter(puts).map(async |pair| {
         let key = &pair.key;
         let value = Some(&pair.value);
-        with_retries(async || {
-            raw.compare_and_swap(key.clone(), None, value.cloned(), ttl(&pair)).await
-        })
-        .await
+        with_retries(async || raw.compare_and_swap(key, None, value.cloned(), ttl(&pair)).await)
+            .await
     });
 
     let mut swaps = swaps.buffer_unordered(CAS_CONCURRENCY);
@@ -150,30 +171,24 @@ fn remaining_ttl(now_ms: u64) -> impl Fn(&ExpiringPair) -> Option<Duration> {
 /// Groups transactional changes into batches of neighbouring keys. A batch within one region
 /// commits in one phase.
 fn batches(
+    client: &Client,
     puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
 ) -> Result<impl Iterator<Item = Vec<Mutation>>> {
-    if let Some(pair) = puts.iter().find(|pair| pair.expire_at_ms.is_some()) {
-        let message = format!(
-            "{} has an expiry time, but transactional keys never expire",
-            display(&pair.key)
-        );
-        return Err(client::Error::refused(Code::TtlNotEnabled, message).into());
-    }
-    let puts = puts.into_iter().map(|pair| (pair.key, Some(pair.value)));
-    let mut changes: Vec<Mutation> =
-        puts.chain(deletes.into_iter().map(|key| (key, None))).collect();
-    changes.sort_by(|a, b| a.0.cmp(&b.0));
-    Ok(chunks(changes, |(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)))
+    let puts = puts.into_iter().map(|pair| Mutation::put(client, pair));
+    let mut changes = puts.collect::<Result<Vec<_>>>()?;
+    changes.extend(deletes.into_iter().map(Mutation::delete));
+    changes.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok(chunks(changes, |it| it.key.len() + it.value.as_ref().map_or(0, Bytes::len)))
 }
 
 /// Commits a batch in one transaction.
 async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
     let mut txn = txns.begin_optimistic().await?;
-    for (key, value) in batch {
+    for Mutation { key, value, deadline } in batch {
         match value {
-            Some(value) => txn.put(key.clone(), value.clone()).await?,
-            None => txn.delete(key.clone()).await?,
+            Some(value) => txn.put_until(key, value, *deadline).await?,
+            None => txn.delete(key).await?,
         }
     }
     txn.commit().await.map(drop)
@@ -183,13 +198,13 @@ async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
 /// of these keys causes a write conflict.
 async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
     let mut txn = txns.begin_optimistic().await?;
-    let found = txn.batch_get(batch.iter().map(|(key, _)| key.clone())).await?;
+    let found = txn.batch_get(batch.iter().map(|mutation| &mutation.key)).await?;
     let mut existing: BTreeSet<Bytes> = BTreeSet::new();
     existing.extend(found.into_iter().map(|pair| pair.key));
     let mut written = 0;
-    for (key, value) in batch {
+    for Mutation { key, value, deadline } in batch {
         if let Some(value) = value.as_ref().filter(|_| !existing.contains(key)) {
-            txn.put(key.clone(), value.clone()).await?;
+            txn.put_until(key, value, *deadline).await?;
             written += 1;
         }
     }

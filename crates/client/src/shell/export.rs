@@ -41,7 +41,7 @@ pub struct WrittenKeys {
     /// The part of the requested range that this result covers. The part starts at the requested
     /// start key, and does not extend past the region that contains that key.
     pub range: KeyRange,
-    /// The keys that may have been created, updated or deleted, in ascending order.
+    /// The keys that may have been created, updated or deleted, or that have expired, in ascending order.
     pub keys: Vec<Bytes>,
     /// The number of unchanged keys in `range`: keys that exist at `until` and were not written
     /// after `since`. See [`Client::written_keys`].
@@ -101,9 +101,9 @@ impl Client {
         Ok(RawExport { client: self.clone(), target, range, parts, is_finished: false })
     }
 
-    /// Lists the transactional keys in `range` that were written after `since` and at or before
-    /// `until`. Only the region that contains `range.start` is searched. The GC safe point must not
-    /// have passed `since`.
+    /// Lists the transactional keys in `range` that were written or have expired after `since` and
+    /// at or before `until`. Only the region that contains `range.start` is searched. The GC safe
+    /// point must not have passed `since`.
     ///
     /// # Errors
     /// Returns the same errors as [`Client::export_raw`].

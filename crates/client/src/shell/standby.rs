@@ -22,6 +22,12 @@ impl Client {
         Client { standby_token, ..self.clone() }
     }
 
+    /// Returns whether this client's writes carry a standby's fencing token.
+    #[doc(hidden)]
+    pub fn is_standby_follower(&self) -> bool {
+        self.standby_token != 0
+    }
+
     /// Stores `update` if it has the next revision. Returns the resulting standby state, and the
     /// stores that do not enforce its token yet. Requires the `admin` role.
     #[doc(hidden)]
@@ -87,13 +93,14 @@ impl Client {
     pub async fn mirror_keyspaces(&self, wanted: &[Keyspace]) -> Result<()> {
         let existing = self.keyspaces().await?;
         for keyspace in wanted {
+            let keyspace = &keyspace.for_copy();
             let index = existing.binary_search_by_key(&keyspace.id, |found| found.id).ok();
             let found = index.map(|index| &existing[index]);
             let found = found.filter(|found| found.name == keyspace.name);
 
             // An archived keyspace can only become a tombstone.
             if let Some(found) = found.filter(|found| found.state <= KeyspaceState::Disabled) {
-                self.update_keyspace(found, keyspace).await?;
+                self.update_keyspace(&found.for_copy(), keyspace).await?;
             }
             // This call also advances the state of an existing keyspace.
             if found.is_none_or(|found| found.state < keyspace.state) {

@@ -114,7 +114,7 @@ pub(super) fn run(global: &Global, args: &CopyArgs) -> Result<(), CliError> {
     if summary.keys == 0 {
         output::warn(global, "the source has no such keys; check --raw, --txn and --prefix");
     }
-    if let Some(warning) = &summary.history_warning {
+    for warning in &summary.warnings {
         output::warn(global, warning);
     }
     if let Some(error) = &summary.cleanup_error {

@@ -1,11 +1,11 @@
 //! Compares the source's and the target's pairs in one key range.
 
 use client::ExpiringPair;
-use types::Bytes;
+use types::{Bytes, KeyMode};
 
-/// Expiry times this close are equal. The protocol has only relative TTLs in whole seconds, so each
-/// of the four requests between two compared times adds up to a second, plus its latency.
-const EXPIRY_TOLERANCE_MS: u64 = 10_000;
+/// Raw expiry times this close are equal. The protocol has only relative TTLs in whole seconds, so
+/// each of the four requests between two compared times adds up to a second, plus its latency.
+const RAW_TOLERANCE_MS: u64 = 10_000;
 
 /// The differences in a key range, and the writes that remove them.
 #[derive(Debug, Default)]
@@ -18,15 +18,21 @@ pub(super) struct Diff {
     pub(super) conflict: Option<Bytes>,
 }
 
-/// Compares two lists of pairs that are sorted by key.
-pub(super) fn diff(source: &[ExpiringPair], target: &[ExpiringPair], now_ms: u64) -> Diff {
-    let is_expiring = |pair: &ExpiringPair| expiry(pair) <= now_ms + EXPIRY_TOLERANCE_MS;
+/// Compares two lists of pairs that are sorted by key. Deadlines of transactional keys are exact.
+pub(super) fn diff(
+    key_mode: KeyMode,
+    source: &[ExpiringPair],
+    target: &[ExpiringPair],
+    now_ms: u64,
+) -> Diff {
+    let tolerance_ms = if key_mode == KeyMode::Raw { RAW_TOLERANCE_MS } else { 0 };
+    let is_expiring = |pair: &ExpiringPair| expiry(pair) <= now_ms + tolerance_ms;
     let mut diff = Diff::default();
 
     for pair in source {
         match find(target, &pair.key) {
             Some(found) if found.value != pair.value => diff.add_conflict(&pair.key),
-            Some(found) if expiry(found).abs_diff(expiry(pair)) <= EXPIRY_TOLERANCE_MS => continue,
+            Some(found) if expiry(found).abs_diff(expiry(pair)) <= tolerance_ms => continue,
             None if expiry(pair) <= now_ms => continue,
             None if is_expiring(pair) => {}
             _ => diff.different.push(pair.key.clone()),
@@ -81,10 +87,28 @@ mod tests {
             (pair("a", Some(101)), vec![], [1, 0, 0, 0]),
             (vec![], pair("a", Some(101)), [0, 1, 0, 0]),
         ] {
-            let Diff { puts, deletes, different, conflict } = diff(&source, &target, 100_000);
+            let Diff { puts, deletes, different, conflict } =
+                diff(KeyMode::Raw, &source, &target, 100_000);
             let found =
                 [puts.len(), deletes.len(), different.len(), usize::from(conflict.is_some())];
             assert_eq!(found, expected, "{source:?} and {target:?}");
+        }
+    }
+
+    #[test]
+    fn deadlines_have_no_tolerance() {
+        let pair =
+            |at| vec![ExpiringPair { key: "k".into(), value: "v".into(), expire_at_ms: Some(at) }];
+        for (source, target, differences) in [
+            (pair(500), pair(500), 0),
+            (pair(500), pair(501), 1),
+            (pair(101), vec![], 1),
+            (pair(100), vec![], 0),
+            (vec![], pair(101), 1),
+            (vec![], pair(100), 0),
+        ] {
+            let found = diff(KeyMode::Txn, &source, &target, 100).different.len();
+            assert_eq!(found, differences, "{source:?} and {target:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: a page comes from one region, so the response limit of [`Client::for_copy`] bounds
 //! its size even if large values follow small ones.
 
-use client::{Client, ClusterState, ExpiringPair, Keyspace, Pair, RawClient, TimeToLive};
+use client::{Client, ClusterState, ExpiringPair, Keyspace, RawClient, TimeToLive};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, KeyMode, KeyRange, TimeStamp};
@@ -65,6 +65,10 @@ impl Cluster {
 
     pub(super) async fn timestamp(&self) -> Result<TimeStamp> {
         self.retry(async || self.client.timestamp().await).await
+    }
+
+    pub(super) async fn supports_deadlines(&self) -> Result<bool> {
+        Ok(!self.is_foreign && self.retry(async || self.client.supports_deadlines().await).await?)
     }
 
     /// Truncates `range` at the end of its first region.
@@ -150,12 +154,8 @@ impl<'a> Reader<'a> {
         Ok(Some(Page { range: page.range, pairs: self.with_expiry_times(page.pairs).await? }))
     }
 
-    async fn with_expiry_times(&self, pairs: Vec<Pair>) -> Result<Vec<ExpiringPair>> {
-        let pairs = pairs.into_iter().map(|Pair { key, value }| ExpiringPair {
-            key,
-            value,
-            expire_at_ms: None,
-        });
+    /// Adds the expiry times of raw keys. Transactional keys already have theirs.
+    async fn with_expiry_times(&self, pairs: Vec<ExpiringPair>) -> Result<Vec<ExpiringPair>> {
         match self.key_set {
             KeySet::Raw(cf) if self.cluster.api_mode.has_ttl() => {
                 let raw = &self.cluster.client.raw().with_cf(cf);
@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
                 let found: Vec<_> = reads.buffered(TTL_CONCURRENCY).try_collect().await?;
                 Ok(found.into_iter().flatten().collect())
             }
-            _ => Ok(pairs.collect()),
+            _ => Ok(pairs),
         }
     }
 

@@ -1,12 +1,12 @@
 //! Executes the tasks of a copy: the checks that precede the first write, and then the comparison,
 //! writing and verification of each page.
 
-use client::{ExpiringPair, Keyspace};
+use client::{ExpiringPair, Keyspace, keyspace::DEFAULT_NAME};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, RateLimiter, real::RealClock};
 use tokio::time::{Instant, sleep};
 use types::{
-    Bytes, Code, KeyRange, TimeStamp,
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp,
     key::{display, successor},
     sync::Mutex,
 };
@@ -18,7 +18,13 @@ use super::{
     reader::{Cluster, Page, Reader},
     tso_lag, wait_for_tso,
 };
-use crate::{KeySet, Progress, shell::write::write_at};
+use crate::{
+    KeySet, Progress,
+    shell::{
+        defaults::{self, Extent},
+        write::write_at,
+    },
+};
 
 /// The number of concurrent tasks. Each holds a page of each cluster, or at most 32 MiB.
 const WORKERS: usize = 8;
@@ -44,7 +50,7 @@ enum Pass {
 pub(super) struct Run<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
-    action: Action,
+    options: &'a Options,
     progress: &'a Progress,
     read_ts: TimeStamp,
     rate: Option<Mutex<RateLimiter>>,
@@ -56,14 +62,14 @@ impl<'a> Run<'a> {
     pub(super) fn new(
         source: &'a Cluster,
         target: &'a Cluster,
-        options: &Options,
+        options: &'a Options,
         progress: &'a Progress,
         read_ts: TimeStamp,
     ) -> Run<'a> {
         Run {
             source,
             target,
-            action: options.action,
+            options,
             progress,
             read_ts,
             rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes.max(1)))),
@@ -79,18 +85,22 @@ impl<'a> Run<'a> {
         keyspaces: &[Keyspace],
     ) -> Result<Summary> {
         self.progress.add_steps(tasks.len());
-        if self.action == Action::Verify {
+        if self.options.action == Action::Verify {
             self.run_pass(tasks, Pass::Main).await?;
         } else {
             // Fail now if the final wait would be too long.
             tso_lag(self.source.timestamp().await?, self.target.timestamp().await?)?;
             self.check_empty_key(tasks).await?;
+            self.check_deadlines(tasks).await?;
             self.check_target(tasks).await?;
 
             for keyspace in keyspaces {
                 self.target
-                    .retry(async || self.target.client.create_keyspace(keyspace).await)
+                    .retry(async || self.target.client.create_keyspace(&keyspace.for_copy()).await)
                     .await?;
+            }
+            if self.target.api_mode == ApiMode::V2 {
+                self.copy_defaults().await?;
             }
             self.run_pass(tasks, Pass::Main).await?;
             // Raw values can be newer than the start of the copy.
@@ -118,9 +128,45 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Fails if the source has a deadline that the target's feature level does not allow.
+    async fn check_deadlines(&self, tasks: &[Task<'_>]) -> Result<()> {
+        if self.target.supports_deadlines().await? || !self.source.supports_deadlines().await? {
+            return Ok(());
+        }
+        for task in tasks.iter().filter(|task| task.key_set == KeySet::Txn) {
+            let mut reader = self.read_source(task);
+            while let Some(page) = reader.next().await? {
+                if page.pairs.iter().any(|pair| pair.expire_at_ms.is_some()) {
+                    return self
+                        .target
+                        .retry(async || self.target.client.require_deadlines().await)
+                        .await;
+                }
+                self.throttle(&page).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the copied keyspaces the default kind of key of their source.
+    async fn copy_defaults(&self) -> Result<()> {
+        let Options { keyspace, prefix, key_mode, .. } = self.options;
+        let is_complete =
+            self.source.api_mode == ApiMode::V2 && prefix.is_empty() && key_mode.is_none();
+        let extent = if is_complete { Extent::AllKeys } else { Extent::SomeKeys };
+
+        let selected = keyspace.as_deref().or((!prefix.is_empty()).then_some(DEFAULT_NAME));
+        let key_mode = key_mode.or(self.source.key_mode).unwrap_or(KeyMode::Raw);
+        let wanted = defaults::of_source(&self.source.keyspaces, selected, key_mode);
+        let warnings = defaults::adopt(&self.target.client, &wanted, extent).await;
+        self.summary.lock().warnings =
+            warnings.map_err(|error| Error::at(self.target.name, error))?;
+        Ok(())
+    }
+
     /// Fails if the copy would destroy data that the user probably wants to keep.
     async fn check_target(&self, tasks: &[Task<'_>]) -> Result<()> {
-        if self.action == Action::Add {
+        if self.options.action == Action::Add {
             self.progress.add_steps(tasks.len());
             return self.run_pass(tasks, Pass::Check).await;
         }
@@ -165,14 +211,16 @@ impl<'a> Run<'a> {
         results.buffer_unordered(WORKERS).try_collect().await
     }
 
+    fn read_source(&self, task: &Task<'_>) -> Reader<'a> {
+        Reader::new(self.source, task.key_set, task.range.clone(), self.read_ts, FIRST_PAGE_PAIRS)
+    }
+
     async fn run_task(&self, task: &Task<'_>, pass: Pass) -> Result<()> {
-        let range = task.range.clone();
-        let mut reader =
-            Reader::new(self.source, task.key_set, range, self.read_ts, FIRST_PAGE_PAIRS);
+        let mut reader = self.read_source(task);
         while let Some(page) = reader.next().await? {
             let page = rewrite(task, page);
             let different = self.compare(task.key_set, &page, pass).await?;
-            if different.is_some() && pass == Pass::Main && self.action != Action::Verify {
+            if different.is_some() && pass == Pass::Main && self.options.action != Action::Verify {
                 self.read_back(task.key_set, &page).await?;
             }
             self.throttle(&page).await;
@@ -205,7 +253,12 @@ impl<'a> Run<'a> {
         let mut different = None;
         while let Some(found) = reader.next().await? {
             let count = remaining.partition_point(|pair| found.range.contains(&pair.key));
-            let diff = diff(&remaining[..count], &found.pairs, RealClock::new().wall_ms());
+            let now_ms = match key_set {
+                // A key that has expired in either snapshot may be absent from that one.
+                KeySet::Txn => now.max(self.read_ts).physical_ms(),
+                KeySet::Raw(_) => RealClock::new().wall_ms(),
+            };
+            let diff = diff(key_set.key_mode(), &remaining[..count], &found.pairs, now_ms);
             remaining = &remaining[count..];
 
             different = different.or_else(|| diff.different.first().cloned());
@@ -221,7 +274,7 @@ impl<'a> Run<'a> {
     }
 
     async fn apply(&self, key_set: KeySet, diff: Diff, pass: Pass) -> Result<()> {
-        let deletes = match (self.action, diff.conflict) {
+        let deletes = match (self.options.action, diff.conflict) {
             (Action::Verify, _) => return Ok(()),
             (Action::Add, Some(key)) => return Err(conflict(&key)),
             (Action::Add, None) => Vec::new(),
@@ -237,7 +290,7 @@ impl<'a> Run<'a> {
             Pass::ReadBack => {}
         }
 
-        // The reader has computed the expiry times from the local clock, so its error cancels out.
+        // The reader has computed raw expiry times from the local clock, so its error cancels out.
         let now_ms = RealClock::new().wall_ms();
         let written = write_at(&self.target.client, key_set, diff.puts, deletes, now_ms).await;
         written.map_err(|error| Error::at(self.target.name, error))

@@ -424,6 +424,22 @@ fn clock_offset_format_is_pinned() {
 }
 
 #[test]
+fn only_transactional_deadlines_need_segment_version_2() {
+    let head = Head::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
+    for (key_set, expire_at_ms, expected) in
+        [(KeySet::Txn, None, 1), (KeySet::RAW[0], Some(5), 1), (KeySet::Txn, Some(5), 2)]
+    {
+        let pair = ExpiringPair { key: "k".into(), value: "v".into(), expire_at_ms };
+        let mut segment = head.next_segment(TimeStamp(10), TimeStamp(11));
+        segment.records.push(Record { key_set, ts: TimeStamp(10), change: Change::Put(pair) });
+
+        let file = segment.encode();
+        assert_eq!(types::codec::get_record(&file).unwrap().0, expected);
+        assert_eq!(Segment::decode(&file), Ok(segment));
+    }
+}
+
+#[test]
 fn log_format_matches_golden_file() {
     let mut head = Head::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
     let mut metadata = Manifest::new(head.header);

@@ -17,6 +17,7 @@ use types::{
 use super::{Report, claim::Claim};
 use crate::{
     Header, KeySet, Result,
+    chunk::is_expired,
     log::{Change, Record},
     shell::{
         retry::with_retries,
@@ -96,6 +97,8 @@ impl<'a> StepWriter<'a> {
             selected.into_iter().partition(|it| it.key_set == KeySet::Txn);
         records(self.claim.client(), self.log, raw).await?;
 
+        // A key expires as of the step's checkpoint, because a later step may renew it.
+        let now_ms = self.claim.state().target_ts.physical_ms();
         let mut needs_batches = self.claim.state().is_closed();
         for record in txn {
             self.pending_bytes += memory_bytes(&record);
@@ -109,7 +112,7 @@ impl<'a> StepWriter<'a> {
                 Change::Delete(key) => Change::Delete(Bytes::copy_from_slice(&key)),
                 reset @ Change::Reset(_) => reset,
             };
-            self.pending.add(change, 0);
+            self.pending.add(change, now_ms);
         }
 
         if needs_batches || self.pending_bytes > TXN_BYTES_MAX {
@@ -124,15 +127,18 @@ impl<'a> StepWriter<'a> {
 
         // A reader must find the primary lock of a transaction in its own keyspace.
         let mut keyspaces = BTreeMap::<Bytes, Vec<Mutation>>::new();
-        let changes =
-            self.pending.keys.into_iter().map(|(key, pair)| (key, pair.map(|it| it.value)));
-        for (key, value) in changes.chain(stale.into_iter().map(|key| (key, None))) {
+        let client = self.claim.client();
+        for (key, pair) in
+            self.pending.keys.into_iter().chain(stale.into_iter().map(|key| (key, None)))
+        {
             let has_prefix = self.log.api == ApiMode::V2 && key.starts_with(b"x");
             let prefix_bytes = if has_prefix { KEYSPACE_PREFIX_BYTES.min(key.len()) } else { 0 };
-            keyspaces.entry(key.slice(..prefix_bytes)).or_default().push((key, value));
+            keyspaces.entry(key.slice(..prefix_bytes)).or_default().push(match pair {
+                Some(pair) => Mutation::put(client, pair)?,
+                None => Mutation::delete(key),
+            });
         }
 
-        let client = self.claim.client();
         let commits =
             stream::iter(keyspaces.into_values()).map(|all| write_atomically(client, all));
         commits.buffer_unordered(WRITERS).try_collect().await
@@ -177,8 +183,8 @@ pub(super) fn memory_bytes(record: &Record) -> usize {
 
 /// Applies raw `records`, which belong to the log with the header `log`.
 pub(super) async fn records(client: &Client, log: &Header, records: Vec<Record>) -> Result<()> {
-    let has_ttl = |it: &Record| matches!(&it.change, Change::Put(p) if p.expire_at_ms.is_some());
-    let now_ms = if records.iter().any(has_ttl) { cluster_time_ms(client).await? } else { 0 };
+    let now_ms =
+        if records.iter().any(Record::expires) { cluster_time_ms(client).await? } else { 0 };
     let mut effects = BTreeMap::<KeySet, Effect>::new();
     for record in records {
         effects.entry(record.key_set).or_default().add(record.change, now_ms);
@@ -194,7 +200,7 @@ impl Effect {
     fn add(&mut self, change: Change, now_ms: u64) {
         match change {
             Change::Put(pair) => {
-                let is_live = pair.expire_at_ms.is_none_or(|at| at > now_ms);
+                let is_live = !is_expired(&pair, now_ms);
                 self.keys.insert(pair.key.clone(), is_live.then_some(pair));
             }
             Change::Delete(key) => {

@@ -93,6 +93,15 @@ impl Claim {
         }
     }
 
+    /// Records that a promotion must resume deadlines. The caller may then write suspended ones.
+    pub(super) async fn allow_deadlines(&mut self) -> Result<()> {
+        if self.state.has_deadlines {
+            return Ok(());
+        }
+        with_retries(async || self.client.require_deadlines().await).await?;
+        self.update(|state| state.has_deadlines = true).await
+    }
+
     /// Waits until no store serves transactional reads. The caller may then write parts of
     /// transactions.
     pub(super) async fn close(&mut self, report: Report<'_>) -> Result<()> {
@@ -129,6 +138,7 @@ impl Claim {
         let change = |state: &mut Standby| {
             state.phase = phase;
             state.token = 0;
+            state.has_deadlines = false;
         };
         self.update(change).await?;
         self.wait_for_stores(report).await

@@ -15,8 +15,10 @@ use super::{
 };
 use crate::{
     Error, Head, KeySet, Manifest, OnConflict, Placement, Progress, Repository, RestoreOptions,
-    RestorePoint, Result, restore_at,
-    shell::{log::SegmentReader, policies, retry::with_retries},
+    RestorePoint, Result,
+    shell::{
+        log::SegmentReader, policies, replay::Replay, restore::restore_pinned, retry::with_retries,
+    },
 };
 
 /// A step ends at the first checkpoint after this many segments. That limits the work that is
@@ -54,6 +56,8 @@ struct Cursor {
 struct StepEnd {
     checkpoint: TimeStamp,
     segment: u64,
+    /// Whether a verified segment up to that one has deadlines.
+    has_deadlines: bool,
 }
 
 impl<'a> Follower<'a> {
@@ -187,11 +191,22 @@ impl<'a> Follower<'a> {
 
     /// Makes the standby equal to `point`, by writing the differences.
     async fn load(&mut self, point: &RestorePoint) -> Result<()> {
+        let repository = self.repository;
+        repository.with_pin(&point.base.name(), Box::pin(self.load_pinned(point))).await
+    }
+
+    async fn load_pinned(&mut self, point: &RestorePoint) -> Result<()> {
         let name = point.base.name();
         let base = self.repository.manifest(&name).await?;
         // A load that fails halfway would leave the standby without a consistent state.
         self.repository.check_chunks(&base).await?;
         (self.report)(Notice::Loading(name));
+        let progress = Progress::default();
+        let replay = Replay::read(self.repository, point, &progress).await?;
+        if replay.has_deadlines {
+            self.claim.allow_deadlines().await?;
+        }
+
         self.cursor = None;
         self.claim.close(self.report).await?;
         self.claim.update(|state| state.target_ts = point.ts).await?;
@@ -203,8 +218,8 @@ impl<'a> Follower<'a> {
             may_skip_policies: true,
             ..Default::default()
         };
-        let progress = Progress::default();
-        let restored = restore_at(self.claim.client(), self.repository, point, &options, &progress);
+        let client = self.claim.client();
+        let restored = restore_pinned(client, self.repository, replay, &options, &progress);
         for warning in restored.await?.warnings {
             (self.report)(Notice::LoadWarning(warning));
         }
@@ -223,6 +238,9 @@ impl<'a> Follower<'a> {
             }
         };
         let end = self.verify_step(head, cursor.unread).await?;
+        if end.has_deadlines {
+            self.claim.allow_deadlines().await?;
+        }
         self.claim.update(|state| state.target_ts = end.checkpoint).await?;
 
         let unread = end.segment + 1;
@@ -259,6 +277,7 @@ impl<'a> Follower<'a> {
         let mut reader = SegmentReader::new(self.repository, head, first);
         let mut end: Option<StepEnd> = None;
         let mut bytes = 0;
+        let mut has_deadlines = false;
         while end.as_ref().is_none_or(|end| end.segment < first + STEP_SEGMENTS) {
             let segment = match reader.next().await {
                 Ok(Some(segment)) => segment,
@@ -272,9 +291,14 @@ impl<'a> Follower<'a> {
                 break;
             }
 
+            has_deadlines |= segment.has_deadlines();
             let reached = end.as_ref().map_or(state.checkpoint_ts, |end| end.checkpoint);
             if segment.checkpoint > reached && segment.checkpoint >= state.target_ts {
-                end = Some(StepEnd { checkpoint: segment.checkpoint, segment: segment.number });
+                end = Some(StepEnd {
+                    checkpoint: segment.checkpoint,
+                    segment: segment.number,
+                    has_deadlines,
+                });
             }
         }
         end.ok_or_else(|| ends_early(head))

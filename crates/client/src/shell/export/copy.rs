@@ -57,6 +57,18 @@ impl Client {
         Ok(Some(state.region_split_bytes).filter(|bytes| *bytes > 0))
     }
 
+    /// Returns whether the cluster can hold transactional keys that expire.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    #[doc(hidden)]
+    pub async fn supports_deadlines(&self) -> Result<bool> {
+        match self.require_deadlines().await {
+            Err(error) if error.code() == Code::UpgradeUnfinished => Ok(false),
+            result => Ok(if_supported(result)?.is_some()),
+        }
+    }
+
     /// Truncates `range` at the end of the cached region that contains `range.start`.
     ///
     /// # Errors

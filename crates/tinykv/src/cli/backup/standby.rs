@@ -12,7 +12,10 @@ use backup::{
 use clap::Args;
 use encryption::MasterKeys;
 use serde_json::json;
-use types::{ClusterId, Code, TimeStamp, standby::Standby};
+use types::{
+    ClusterId, Code, TimeStamp,
+    standby::{Phase, Standby},
+};
 
 use super::{CliError, Format, Global, block_on, connect, existing_repository};
 use crate::cli::output;
@@ -127,6 +130,9 @@ fn show_notice(global: &Global, notice: Notice) {
         Notice::Checkpoint(ts) => {
             return show_progress(global, &format!("replayed up to {}", format_time(ts)));
         }
+        Notice::ResumingDeadlines => {
+            return show_progress(global, "resuming the expiry of transactional keys");
+        }
         Notice::Gap(error) => format!("continuing from a newer base backup: {error}"),
         Notice::NewerBackup(name) => format!(
             "backup {name} is newer than the last checkpoint; to get its data, restore it with \
@@ -180,6 +186,8 @@ fn show_promotion(global: &Global, state: &Standby) -> Result<(), CliError> {
             "consistent": state.is_consistent(),
         });
         summary.to_string()
+    } else if state.phase == Phase::Off {
+        "this cluster was no longer a standby; its transactional keys now expire again".to_owned()
     } else if checkpoint_ts == TimeStamp::ZERO {
         format!("promoted without a complete copy of cluster {source}")
     } else {
