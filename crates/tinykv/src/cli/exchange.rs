@@ -22,7 +22,7 @@ use types::{ApiMode, Cf, Code, KeyMode, KeyRange, TimeStamp};
 use super::{
     CliError, Global,
     connection::block_on,
-    data::{self, Key, ScopeArgs, parse_key},
+    data::{Key, ScopeArgs, parse_key},
     output::count,
 };
 
@@ -72,7 +72,9 @@ impl TextArgs {
 #[command(
     after_long_help = "Examples:\n  tinykv export users.csv --prefix user/\n  tinykv export | jq .key\n\n\
          Transactional data is exported as a consistent snapshot at a single timestamp. Raw data \
-         is read one region at a time, so it is not a snapshot."
+         is read one region at a time, so it is not a snapshot.\n\n\
+         In API mode v2, the command needs --raw or --txn if the range has keys that are not of \
+         the keyspace's default kind."
 )]
 pub(super) struct ExportArgs {
     #[command(flatten)]
@@ -84,7 +86,7 @@ pub(super) struct ExportArgs {
 
 async fn key_set(client: &client::Client, args: &ScopeArgs) -> Result<KeySet, CliError> {
     Ok(match args.mode(client).await? {
-        KeyMode::Raw => KeySet::Raw(args.cf),
+        KeyMode::Raw => KeySet::Raw(args.cf()),
         KeyMode::Txn => KeySet::Txn,
     })
 }
@@ -98,13 +100,13 @@ enum Sink {
 /// Runs `tinykv export`.
 pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> {
     let text = args.text;
-    let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
+    let range = args.prefix.map_or_else(KeyRange::all, |key| KeyRange::prefix(key.0));
     block_on(async {
         let client = text.scope.connect(global).await?;
         check_source(&client, &text.scope).await?;
         let key_set = key_set(&client, &text.scope).await?;
-        let mode = if key_set == KeySet::Txn { KeyMode::Txn } else { KeyMode::Raw };
-        if mode == KeyMode::Raw && text.scope.cf == Cf::Default {
+        let mode = key_set.key_mode();
+        if mode == KeyMode::Raw && text.scope.cf() == Cf::Default {
             // Unlike the export's own RPC, this read fails in a transactional cluster.
             client.raw().scan_with(range.clone(), 1, Direction::Forward, true).await?;
         }

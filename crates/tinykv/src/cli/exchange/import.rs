@@ -14,7 +14,7 @@ use clap::Args;
 use client::ExpiringPair;
 use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
-use types::{ApiMode, Bytes, Code, limits};
+use types::{ApiMode, Bytes, Code, Deadline, FeatureLevel, KeyRange, limits};
 
 use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
@@ -55,7 +55,8 @@ pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or spe
          milliseconds. Existing keys are overwritten, and expired records are skipped.\n\n\
          A CSV file with all three columns is in the format of `tinykv export`, whose cells have \
          escapes such as \\n and \\x00. In any other file, backslashes are literal text.\n\n\
-         In API mode v2, the command needs --raw or --txn."
+         In API mode v2, the command needs --raw or --txn if the keyspace has keys that are not of \
+         its default kind."
 )]
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
@@ -136,10 +137,12 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         } else {
             client.cluster_state().await?.api_mode
         };
-        if api == ApiMode::V2 && !args.text.scope.has_mode() {
+        if args.text.scope.named_mode().is_none()
+            && client.first_missed_key(key_set.key_mode(), KeyRange::all()).await?.is_some()
+        {
             return Err(CliError::new(Code::KeyModeConflict, "the kind of the keys is unknown")
                 .with_cause(
-                    "In API mode v2, raw and transactional keys are separate, and a file does not \
+                    "The keyspace has keys that are not of its default kind, and a file does not \
                      say which kind it holds.",
                 )
                 .with_remedy("use --txn or --raw"));
@@ -158,8 +161,13 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         };
 
         // Write the records that precede a bad record before reporting that record.
-        let limits = Limits { api, key_set, now_ms: client.timestamp().await?.physical_ms() };
-        let mut notice = PinNotice::for_scope(&client, &args.text.scope).await?;
+        let limits = Limits {
+            api,
+            key_set,
+            allows_deadlines: client.supports_deadlines().await?,
+            now_ms: client.timestamp().await?.physical_ms(),
+        };
+        let mut notice = PinNotice::new(&client).await?;
         loop {
             let mut batch = BTreeMap::new();
             let filled = fill(&mut batch, &mut *records, limits, &mut warnings, &mut expired);
@@ -183,15 +191,18 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         output::warn(global, &format!("{name}:{line}: {text}"));
     }
     imported?.map_err(|BadRecord { line, reason, code }| {
+        let remedy = match code {
+            Code::UpgradeUnfinished => "upgrade all nodes, run `tinykv level raise`,",
+            _ => "correct the input",
+        };
         CliError::new(code, format!("{name}:{line}: {reason}"))
             .with_cause(format!(
                 "The import stopped at this line, and wrote {} before it.",
                 count(written, "key")
             ))
-            .with_remedy(
-                "correct the input and rerun the command; keys that were already imported are \
-                 overwritten",
-            )
+            .with_remedy(format!(
+                "{remedy} and rerun the command; keys that were already imported are overwritten"
+            ))
     })?;
 
     let mut summary = format!("{} imported", count(written, "key"));
@@ -278,6 +289,8 @@ pub(super) fn excerpt(text: &str) -> String {
 struct Limits {
     api: ApiMode,
     key_set: KeySet,
+    /// Whether the cluster can hold transactional keys that expire.
+    allows_deadlines: bool,
     now_ms: u64,
 }
 
@@ -288,6 +301,7 @@ impl Limits {
         };
         // In API mode v2, the 4-byte keyspace prefix counts towards the key size limit.
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
+        let is_txn = self.key_set == KeySet::Txn;
         let expires = pair.expire_at_ms.is_some();
 
         let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {
@@ -296,13 +310,19 @@ impl Limits {
             (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
         } else if pair.value.len() > limits::VALUE_BYTES_MAX {
             (Code::ValueTooLarge, too_long("value", pair.value.len(), limits::VALUE_BYTES_MAX))
-        } else if expires && self.key_set == KeySet::Txn {
-            (
-                Code::TtlNotEnabled,
-                format!("{EXPIRE_AT_MS} is set, but transactional keys never expire"),
-            )
-        } else if expires && self.api == ApiMode::V1 {
-            (Code::TtlNotEnabled, format!("{EXPIRE_AT_MS} is set, but API mode v1 has no TTLs"))
+        } else if is_txn && let Some(Err(_)) = pair.expire_at_ms.map(Deadline::at_unix_ms) {
+            let reason = format!(
+                "{EXPIRE_AT_MS} is after the year 3084; give Unix milliseconds, or leave it empty \
+                 for no expiry"
+            );
+            (Code::InvalidRequest, reason)
+        } else if expires && is_txn && !self.allows_deadlines {
+            let level = FeatureLevel::DEADLINES;
+            let reason = format!("{EXPIRE_AT_MS} needs a tinykv cluster at feature level {level}");
+            (Code::UpgradeUnfinished, reason)
+        } else if expires && !is_txn && self.api == ApiMode::V1 {
+            let reason = format!("{EXPIRE_AT_MS} is set, but raw keys have no TTLs in API mode v1");
+            (Code::TtlNotEnabled, reason)
         } else {
             return Ok(());
         };
