@@ -60,7 +60,7 @@ pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use master_keys::KeyWatch;
 pub use node_dirs::{scheduler_dir, store_dir};
-pub use persisted::PersistedNodes;
+pub use persisted::{PersistedNodes, STANDALONE_MARKER};
 pub use problem::{LoadError, Location, Problem};
 pub use sample::sample;
 pub use schedule::{Section, placement_to_json, restore_placement};

@@ -14,6 +14,10 @@ use super::{
     Config, LoadError, Loaded, NodeSettings, Origin, Problem, saved_zones, scheduler_dir, store_dir,
 };
 
+/// The file that marks the data directory of a bare `tinykv-server` that has become standalone. The
+/// subdirectories do not tell, because a separate scheduler has the same default directory.
+pub const STANDALONE_MARKER: &str = "STANDALONE";
+
 /// The number of nodes in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -165,7 +165,7 @@ impl SchedulerNode {
             pd.clone(),
             local_member.clone(),
             settings.clone(),
-            config.storage.key_mode,
+            config,
         );
 
         let collector = Collector::new(settings);

@@ -116,7 +116,7 @@ pub(crate) fn decode_pairs<K: FromStr, V: FromStr>(
 mod tests {
     use std::{fmt::Debug, time::Duration};
 
-    use types::{KeyRange, StoreId, TimeStamp, codec::Writer};
+    use types::{KeyMode, KeyRange, StoreId, TimeStamp, codec::Writer};
 
     use super::*;
     use crate::{
@@ -124,6 +124,7 @@ mod tests {
         gc::{DefaultLifeTimeApplies, TidbAbsentSince, TimeSteps},
         member::LeaderPriorities,
         metadata::{
+            DefaultKeyMode,
             deletions::DeletedRange,
             restores::{HistoryGap, RestoredRange},
         },
@@ -160,6 +161,8 @@ mod tests {
         check(AssignedLabels(StoreId(7)), labels, "store-labels-7", "zone=a,rack=2");
         check(TimeSteps, vec![TimeStep { end_ms: 900, skipped_ms: 50 }], "tso-steps", "900:50");
         check(DefaultLifeTimeApplies, true, "gc-by-default", "true");
+        check(DefaultKeyMode, Some(KeyMode::Txn), "default-key-mode", "txn");
+        check(DefaultKeyMode, None, "default-key-mode", "");
         check(LocksInMemory, false, "pessimistic-txn.in-memory", "false");
         check(TidbAbsentSince, Some(900), "tidb-absent-since", "900");
         check(TidbAbsentSince, None, "tidb-absent-since", "");

@@ -19,7 +19,7 @@ use crate::{
     rules::{Rules, decode_override},
 };
 pub use keyspace::Keyspace;
-pub(crate) use keyspace::Keyspaces;
+pub(crate) use keyspace::{DefaultKeyMode, Keyspaces};
 pub use restores::History;
 
 /// The limits of the global configuration. TiDB stores a few short items. All items together fit

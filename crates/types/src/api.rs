@@ -97,6 +97,28 @@ impl KeyMode {
             KeyMode::Txn => "transactional",
         }
     }
+
+    /// Returns the name used in options and settings.
+    pub fn short_name(self) -> &'static str {
+        match self {
+            KeyMode::Raw => "raw",
+            KeyMode::Txn => "txn",
+        }
+    }
+
+    /// Returns the other kind of key.
+    #[must_use]
+    pub fn other(self) -> KeyMode {
+        match self {
+            KeyMode::Raw => KeyMode::Txn,
+            KeyMode::Txn => KeyMode::Raw,
+        }
+    }
+
+    /// Reverses [`KeyMode::short_name`].
+    pub fn from_short_name(name: &str) -> Option<KeyMode> {
+        [KeyMode::Raw, KeyMode::Txn].into_iter().find(|mode| mode.short_name() == name)
+    }
 }
 
 impl fmt::Display for KeyMode {

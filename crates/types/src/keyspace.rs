@@ -1,4 +1,9 @@
-//! Keyspace states. Clients enforce them, but stores do not.
+//! Keyspace states and default key modes. Clients apply them, but stores do not.
+
+/// The entry in a keyspace's config with the kind of key that requests use unless they name one.
+/// Its value is a [`KeyMode::short_name`](crate::KeyMode::short_name). A keyspace without the entry
+/// comes from TiKV or from an earlier release, and defaults to raw keys.
+pub const DEFAULT_KEY_MODE: &str = "default_key_mode";
 
 /// The lifecycle state of a keyspace. A keyspace moves through the states in order, except that a
 /// disabled keyspace can be enabled again.

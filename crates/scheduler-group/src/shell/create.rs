@@ -52,6 +52,7 @@ pub fn create(
     if let Ok(existing) = &existing
         && locked.is_new()
         && existing.cluster_id() == scheduler.cluster_id()
+        && existing.all_keyspaces(0, 1).value == scheduler.all_keyspaces(0, 1).value
         && !has_state_from_backup(existing)
         && !has_state_from_backup(scheduler)
     {

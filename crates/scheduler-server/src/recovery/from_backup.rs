@@ -32,7 +32,7 @@ pub struct BackedUp {
 impl BackedUp {
     /// Adds the state to `scheduler`, or returns the reason why an item was rejected.
     pub(super) fn add_to(self, scheduler: &mut Scheduler, now: Now) -> Result<(), String> {
-        for keyspace in self.keyspaces.into_iter().filter(|keyspace| keyspace.id != 0) {
+        for keyspace in self.keyspaces {
             let client::Keyspace { id, name, state, config, .. } = keyspace;
             scheduler
                 .restore_keyspace(now, Keyspace { id, name, state, config, ..Keyspace::default() })

@@ -10,7 +10,7 @@ mod standby;
 
 use std::sync::Arc;
 
-use config::Changes;
+use config::{Changes, Config, STANDALONE_MARKER};
 use proto::internal::{
     self, GetClusterStateRequest, GetClusterStateResponse, LatchKeyModeRequest,
     LatchKeyModeResponse, ReportSeenRequest, ReportSeenResponse, placement_server::Placement,
@@ -33,6 +33,8 @@ pub(crate) struct PlacementService {
     pub(crate) settings: Settings,
     /// The setting `storage.key-mode`.
     configured_key_mode: Option<KeyMode>,
+    /// Whether this is the course's standalone server, whose clients use the raw API.
+    is_standalone: bool,
     release: Arc<Mutex<key_mode::ReleaseTask>>,
 }
 
@@ -42,14 +44,15 @@ impl PlacementService {
         pd: PdService,
         local_member: LocalMember,
         settings: Settings,
-        configured_key_mode: Option<KeyMode>,
+        config: &Config,
     ) -> PlacementService {
         PlacementService {
             scheduler,
             pd,
             local_member,
             settings,
-            configured_key_mode,
+            configured_key_mode: config.storage.key_mode,
+            is_standalone: config.node.data_dir.join(STANDALONE_MARKER).exists(),
             release: Arc::default(),
         }
     }
@@ -97,6 +100,10 @@ impl Placement for PlacementService {
                 timestamp_offset_ms: scheduler.timestamp_offset_ms(now),
                 is_idle: self.pd.activity.is_idle(now.monotonic),
                 region_split_bytes: scheduler.region_split_bytes().unwrap_or(0),
+                // A raw region boundary makes the first write pin raw keys.
+                prefers_raw_keys: api_mode == ApiMode::V1
+                    && key_mode.is_none()
+                    && (self.is_standalone || scheduler.has_raw_bounds()),
             };
             Ok(scheduler::Response { value, after })
         });

@@ -3,18 +3,25 @@
 //! A client looks up a keyspace by name and prefixes all its keys with the keyspace ID. Keyspace 0,
 //! DEFAULT, always exists and is not persisted. Other keyspaces are never deleted. The keys of a
 //! deleted keyspace could still exist, and would show up in any new keyspace that reused the ID.
+//!
+//! tinykv 0.5.0 rejects a record for DEFAULT. The only config entry of that keyspace, its default
+//! key mode, is therefore stored as a setting.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
+    convert::Infallible,
     sync::Arc,
 };
 
 use types::{
-    KeyspaceState,
+    KeyMode, KeyspaceState,
+    keyspace::DEFAULT_KEY_MODE,
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
-use crate::{Error, KeyspaceGc, Now, Record, Result, cluster::Cluster, gc::Gc};
+use crate::{
+    Error, KeyspaceGc, Now, Record, Result, cluster::Cluster, extension::Extension, gc::Gc,
+};
 
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
@@ -49,7 +56,8 @@ pub struct Keyspace {
     pub created_at: u64,
     /// The time of the last state change in Unix seconds.
     pub state_changed_at: u64,
-    /// Client-defined configuration. The scheduler interprets only `gc_management_type`.
+    /// Client-defined configuration. The scheduler interprets only `gc_management_type`, and
+    /// validates `default_key_mode`.
     pub config: BTreeMap<String, String>,
 }
 
@@ -57,6 +65,24 @@ impl Keyspace {
     /// Returns whether the config asks for keyspace-level GC.
     pub(crate) fn has_own_gc(&self) -> bool {
         has_entry(&self.config, KEYSPACE_LEVEL_GC)
+    }
+}
+
+/// The config entry `default_key_mode` of the keyspace DEFAULT.
+pub(crate) struct DefaultKeyMode;
+
+impl Extension for DefaultKeyMode {
+    const NAME: &'static str = "default-key-mode";
+    type Stored = String;
+    type Value = Option<KeyMode>;
+    type Error = Infallible;
+
+    fn encode(mode: &Option<KeyMode>) -> String {
+        mode.map_or("", KeyMode::short_name).to_owned()
+    }
+
+    fn decode(text: &String) -> Result<Option<KeyMode>, Infallible> {
+        Ok(KeyMode::from_short_name(text))
     }
 }
 
@@ -179,7 +205,12 @@ impl Keyspaces {
             Error::invalid(format!("cannot change the config of keyspace {name}: {reason}"))
         };
         if known.id == 0 {
-            return Err(rejected("the keyspace is built in"));
+            return match changes.get(DEFAULT_KEY_MODE) {
+                Some(value) if changes.len() == 1 => {
+                    Ok(DefaultKeyMode.put(&value.as_deref().map(parse_key_mode).transpose()?))
+                }
+                _ => Err(rejected("the keyspace is built in, and has only default_key_mode")),
+            };
         }
         if known.state >= KeyspaceState::Archived {
             return Err(rejected("the keyspace is archived"));
@@ -246,14 +277,27 @@ fn has_entry(config: &BTreeMap<String, String>, (name, value): (&str, &str)) -> 
     config.get(name).is_some_and(|actual| actual == value)
 }
 
+fn parse_key_mode(value: &str) -> Result<KeyMode> {
+    KeyMode::from_short_name(value).ok_or_else(|| {
+        let value: String = value.chars().take(32).collect();
+        Error::invalid(format!("invalid {DEFAULT_KEY_MODE} {value:?}: expected txn or raw"))
+    })
+}
+
 fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
+    if let Some(value) = config.get(DEFAULT_KEY_MODE) {
+        parse_key_mode(value)?;
+    }
     if has_entry(config, OLD_KEYSPACE_LEVEL_GC) && !has_entry(config, KEYSPACE_LEVEL_GC) {
         return Err(Error::invalid(
             "safe_point_version = v2 is not supported: for keyspace-level GC, set \
              gc_management_type = keyspace_level in the keyspace config",
         ));
     }
-    let bytes: usize = config.iter().map(|(name, value)| name.len() + value.len()).sum();
+
+    // A copy adds the default key mode to its source's config, which may be at the limit.
+    let counted = config.iter().filter(|(name, _)| *name != DEFAULT_KEY_MODE);
+    let bytes: usize = counted.map(|(name, value)| name.len() + value.len()).sum();
     if bytes > KEYSPACE_CONFIG_BYTES_MAX {
         return Err(Error::invalid(format!(
             "keyspace config is too large: {bytes} bytes, the limit is {KEYSPACE_CONFIG_BYTES_MAX}"
@@ -325,6 +369,63 @@ mod tests {
         assert_eq!(scheduler.keyspace_gc(4).value, Some(KeyspaceGc::default()));
     }
 
+    fn default_key_mode(scheduler: &Scheduler, id: u32) -> Option<String> {
+        let keyspace = scheduler.keyspace_by_id(id).unwrap().value;
+        assert_eq!(scheduler.keyspace(&keyspace.name).unwrap().value, keyspace);
+        assert_eq!(scheduler.all_keyspaces(id, 1).value, [Arc::clone(&keyspace)]);
+        keyspace.config.get(DEFAULT_KEY_MODE).cloned()
+    }
+
+    #[test]
+    fn new_keyspaces_default_to_transactional_keys() {
+        let waiting = Scheduler::new(ClusterId(7), ApiMode::V2);
+        assert_eq!(default_key_mode(&waiting, 0).as_deref(), Some("txn"));
+
+        let mut scheduler = cluster();
+        create(&mut scheduler, "a", None).unwrap();
+        let raw = BTreeMap::from([(DEFAULT_KEY_MODE.to_owned(), "raw".to_owned())]);
+        let _ = scheduler.create_keyspace(NOW, "b", None, raw).unwrap();
+
+        let restarted = Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap();
+        let modes = [0, 1, 2].map(|id| default_key_mode(&restarted, id).unwrap());
+        assert_eq!(modes, ["txn", "txn", "raw"]);
+    }
+
+    #[test]
+    fn upgraded_and_restored_keyspaces_get_no_default() {
+        let created = Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V2 };
+        let old_log = [created, Record::Bootstrapped];
+        let mut upgraded = Scheduler::recover(old_log, crate::LogPosition(2)).unwrap();
+        upgraded.become_leader();
+        assert_eq!(default_key_mode(&upgraded, 0), None);
+
+        let mut scheduler = cluster();
+        for (id, name) in [(0, DEFAULT), (4, "a")] {
+            let keyspace = Keyspace { id, name: name.into(), ..Keyspace::default() };
+            scheduler.restore_keyspace(NOW, keyspace).unwrap();
+            assert_eq!(default_key_mode(&scheduler, id), None);
+        }
+    }
+
+    #[test]
+    fn default_key_mode_can_be_changed_to_valid_values() {
+        let mut scheduler = cluster();
+        create(&mut scheduler, "a", None).unwrap();
+        for (id, name) in [(0, DEFAULT), (1, "a")] {
+            for (value, expected) in [
+                (Some("raw"), Some("raw")),
+                (Some("both"), Some("raw")),
+                (None, None),
+                (Some("txn"), Some("txn")),
+            ] {
+                let changes = [(DEFAULT_KEY_MODE.to_owned(), value.map(str::to_owned))];
+                let result = scheduler.update_keyspace_config(name, changes.into());
+                assert_eq!(result.is_ok(), value == expected, "{name} {value:?}");
+                assert_eq!(default_key_mode(&scheduler, id).as_deref(), expected);
+            }
+        }
+    }
+
     #[test]
     fn invalid_keyspace_requests_are_rejected() {
         let mut scheduler = cluster();
@@ -338,7 +439,7 @@ mod tests {
         }
 
         let large = "v".repeat(KEYSPACE_CONFIG_BYTES_MAX);
-        for (name, value) in [OLD_KEYSPACE_LEVEL_GC, ("k", &large[..])] {
+        for (name, value) in [OLD_KEYSPACE_LEVEL_GC, ("k", &large[..]), (DEFAULT_KEY_MODE, "")] {
             let config = BTreeMap::from([(name.to_owned(), value.to_owned())]);
             let rejected = scheduler.create_keyspace(NOW, "a", None, config);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {rejected:?}");

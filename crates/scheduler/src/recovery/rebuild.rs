@@ -138,6 +138,11 @@ impl Rebuilt {
         // The stores do not know the cluster's origin, so it gets the defaults of the oldest one.
         scheduler.migrate();
         scheduler.advance_level(level);
+        // The stores do not know the default key mode of DEFAULT either, but a backup may. Below this
+        // level, the cluster comes from a release without that default.
+        if level >= FeatureLevel::DEADLINES {
+            scheduler.adopt_default_key_mode();
+        }
         scheduler.skip_lost_revisions(now);
         scheduler.commit(crate::gc::keep_all_versions());
         if config != ClusterConfig::default() {
@@ -271,6 +276,20 @@ mod tests {
         );
         assert_eq!(rebuild(&[survivor(1, &[])]), Err(RebuildError::NoRegions));
         assert_eq!(rebuild(&[]), Err(RebuildError::NoStores));
+    }
+
+    #[test]
+    fn default_keyspace_stays_raw_only_before_the_upgrade_is_finished() {
+        for (level, mode) in [(FeatureLevel::OLDEST, None), (FeatureLevel::DEADLINES, Some("txn"))]
+        {
+            let mut one = survivor(1, &[region(2, ("", ""), (3, 1), &[1])]);
+            one.inventory.api_mode = ApiMode::V2;
+            one.inventory.level = level;
+
+            let scheduler = rebuild(&[one]).unwrap().into_scheduler(NOW, ClusterConfig::default());
+            let keyspace = scheduler.keyspace_by_id(0).unwrap().value;
+            assert_eq!(keyspace.config.get("default_key_mode").map(String::as_str), mode);
+        }
     }
 
     #[test]

@@ -55,6 +55,7 @@ impl Scheduler {
 
         self.commit(Record::Bootstrapped);
         self.adopt_default_gc();
+        self.adopt_default_key_mode();
         self.commit(Record::StorePut(store));
         for region in regions {
             // An initial region has a single peer, which must be the leader.

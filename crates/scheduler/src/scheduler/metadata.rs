@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use types::{Bytes, KeyRange, TimeStamp, standby::Standby};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange, TimeStamp, keyspace::DEFAULT_KEY_MODE, standby::Standby,
+};
 
 use crate::{
     History, Keyspace, KeyspaceGc, KeyspaceState, Now, Record, Response, Result, Scheduler,
     extension::Extension,
     metadata::{
+        DefaultKeyMode,
         deletions::{DeletedRange, Deletion},
         restores::HistoryGap,
     },
@@ -124,13 +127,27 @@ impl Scheduler {
         Ok(self.metadata_response(()))
     }
 
-    /// Creates a keyspace with the given ID, or with the next available ID.
+    /// Creates a keyspace with the given ID, or with the next available ID. In API mode v2, the
+    /// keyspace defaults to transactional keys, unless `config` says otherwise.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or ID is taken, and
     /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, ID or config is
     /// invalid.
     pub fn create_keyspace(
+        &mut self,
+        now: Now,
+        name: &str,
+        id: Option<u32>,
+        mut config: BTreeMap<String, String>,
+    ) -> Result<Response<Arc<Keyspace>>> {
+        if let Some(mode) = self.new_default_key_mode() {
+            config.entry(DEFAULT_KEY_MODE.to_owned()).or_insert(mode.short_name().to_owned());
+        }
+        self.add_keyspace(now, name, id, config)
+    }
+
+    fn add_keyspace(
         &mut self,
         now: Now,
         name: &str,
@@ -152,13 +169,20 @@ impl Scheduler {
     pub fn restore_keyspace(&mut self, now: Now, keyspace: Keyspace) -> Result<()> {
         let has_own_gc = keyspace.has_own_gc();
         let Keyspace { id, name, state, config, .. } = keyspace;
+        if id == 0 {
+            let mode = config.get(DEFAULT_KEY_MODE).and_then(|it| KeyMode::from_short_name(it));
+            if mode != DefaultKeyMode.get(&self.settings) {
+                self.commit(DefaultKeyMode.put(&mode));
+            }
+            return Ok(());
+        }
         if has_own_gc {
             // A new keyspace would inherit the cluster's safe point, and GC would remove versions
             // that this keyspace still needs. The stores report its real safe point.
             self.commit(Record::KeyspaceGc { id, state: KeyspaceGc::default() });
         }
 
-        let created = self.create_keyspace(now, &name, Some(id), config)?.value;
+        let created = self.add_keyspace(now, &name, Some(id), config)?.value;
         self.commit(Record::KeyspacePut(Keyspace { state, ..(*created).clone() }));
         Ok(())
     }
@@ -168,7 +192,7 @@ impl Scheduler {
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
     pub fn keyspace(&self, name: &str) -> Result<Response<Arc<Keyspace>>> {
-        Ok(self.cluster_response(self.keyspaces.by_name(name)?))
+        Ok(self.cluster_response(self.complete(self.keyspaces.by_name(name)?)))
     }
 
     /// Returns the keyspace with the given ID.
@@ -176,25 +200,28 @@ impl Scheduler {
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
     pub fn keyspace_by_id(&self, id: u32) -> Result<Response<Arc<Keyspace>>> {
-        Ok(self.cluster_response(self.keyspaces.by_id(id)?))
+        Ok(self.cluster_response(self.complete(self.keyspaces.by_id(id)?)))
     }
 
     /// Returns up to `limit` keyspaces in ID order, starting at ID `from`. A limit of 0 means no
     /// limit.
     pub fn all_keyspaces(&self, from: u32, limit: usize) -> Response<Vec<Arc<Keyspace>>> {
-        self.cluster_response(self.keyspaces.list(from, limit))
+        let found = self.keyspaces.list(from, limit).into_iter();
+        self.cluster_response(found.map(|keyspace| self.complete(keyspace)).collect())
     }
 
     /// Sets entries of a keyspace's config, and removes the entries whose value is `None`.
     ///
     /// # Errors
-    /// Returns `KeyspaceNotFound` if the keyspace does not exist. Returns `Invalid` if the keyspace
-    /// is DEFAULT or archived, or if the new config is invalid or selects another kind of GC.
+    /// Returns `NotBootstrapped` before bootstrap, and `KeyspaceNotFound` if the keyspace does not
+    /// exist. Returns `Invalid` if the keyspace is archived, or if the new config is invalid or
+    /// selects another kind of GC. DEFAULT accepts only the entry `default_key_mode`.
     pub fn update_keyspace_config(
         &mut self,
         name: &str,
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<Response<Arc<Keyspace>>> {
+        self.cluster.check_bootstrapped()?;
         self.commit(self.keyspaces.update_config(name, changes)?);
         self.keyspace(name)
     }
@@ -212,6 +239,33 @@ impl Scheduler {
     ) -> Result<Response<Arc<Keyspace>>> {
         self.commit_all(self.keyspaces.set_state(now, id, state)?);
         self.keyspace_by_id(id)
+    }
+
+    /// Gives DEFAULT the default key mode of a new keyspace.
+    pub(crate) fn adopt_default_key_mode(&mut self) {
+        self.commit_all(self.new_default_key_mode().map(|mode| DefaultKeyMode.put(&Some(mode))));
+    }
+
+    /// Returns the default key mode of a new keyspace. Clients use keyspaces only in API mode v2.
+    fn new_default_key_mode(&self) -> Option<KeyMode> {
+        (self.api_mode() == ApiMode::V2).then_some(KeyMode::Txn)
+    }
+
+    /// Adds the config of DEFAULT, which is stored in the settings.
+    fn complete(&self, mut keyspace: Arc<Keyspace>) -> Arc<Keyspace> {
+        if keyspace.id != 0 {
+            return keyspace;
+        }
+
+        // A client that does not wait for the first store must already see the later default.
+        let mode = if self.cluster.bootstrapped {
+            DefaultKeyMode.get(&self.settings)
+        } else {
+            self.new_default_key_mode()
+        };
+        let entry = mode.map(|mode| (DEFAULT_KEY_MODE.to_owned(), mode.short_name().to_owned()));
+        Arc::make_mut(&mut keyspace).config.extend(entry);
+        keyspace
     }
 
     pub(crate) fn record_history_gap_at(&mut self, ts: TimeStamp) {

@@ -9,7 +9,7 @@ use axum::{
     http::{Request, StatusCode, Version},
     response::{IntoResponse as _, Response},
 };
-use config::{ApiModeSource, Config, PersistedNodes, Roles, StartError};
+use config::{ApiModeSource, Config, PersistedNodes, Roles, STANDALONE_MARKER, StartError};
 use futures_util::future::BoxFuture;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -32,10 +32,6 @@ use types::Code;
 
 use super::Server;
 
-/// Marks the data directory of a standalone server. Its subdirectories do not tell, because a
-/// separate scheduler has the same default directory.
-const MARKER: &str = "STANDALONE";
-
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The paths of the key-value services. Only a call of one of them comes from a client.
@@ -48,7 +44,7 @@ const WAITING: &str = "This tinykv-server is waiting for a scheduler or for its 
 impl Server {
     /// Returns whether a bare server has become standalone in the data directory of `config`.
     pub fn is_standalone(config: &Config) -> bool {
-        config.node.data_dir.join(MARKER).exists()
+        config.node.data_dir.join(STANDALONE_MARKER).exists()
     }
 
     /// Starts a store, and also a scheduler if the store's first client arrives before any other.
@@ -80,8 +76,8 @@ impl Server {
             }
 
             tracing::info!("a client has connected, so this server becomes standalone");
-            let marked =
-                std::fs::create_dir_all(dir).and_then(|()| RealFs.replace(&dir.join(MARKER), b""));
+            let marked = std::fs::create_dir_all(dir)
+                .and_then(|()| RealFs.replace(&dir.join(STANDALONE_MARKER), b""));
             marked.map_err(|error| {
                 let message = format!("cannot write to {}: {error}", dir.display());
                 StartError::new(Code::InvalidSetting, message)
