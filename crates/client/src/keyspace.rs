@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use types::{KeyMode, KeyRange, KeyspaceState};
+use types::{Code, KeyMode, KeyRange, KeyspaceState, keyspace::DEFAULT_KEY_MODE};
+
+use crate::{Error, Result};
 
 /// The name of keyspace 0, which exists in every cluster.
 pub const DEFAULT_NAME: &str = "DEFAULT";
@@ -33,6 +35,33 @@ impl Keyspace {
     /// Creates the metadata for an enabled keyspace with no settings.
     pub fn new(id: u32, name: impl Into<String>) -> Keyspace {
         Keyspace { id, name: name.into(), state: KeyspaceState::Enabled, config: BTreeMap::new() }
+    }
+
+    /// Returns the kind of key that requests to this keyspace use unless they name one.
+    ///
+    /// # Errors
+    /// Returns [`Code::InvalidRequest`] if the config has an unknown value, which only an earlier
+    /// release or PD can have stored.
+    pub fn default_key_mode(&self) -> Result<KeyMode> {
+        let Some(value) = self.config.get(DEFAULT_KEY_MODE) else { return Ok(KeyMode::Raw) };
+        KeyMode::from_short_name(value).ok_or_else(|| {
+            let name = &self.name;
+            let message = format!(
+                "keyspace {name} has the invalid {DEFAULT_KEY_MODE} {value:?}; set it to txn or \
+                 raw with `tinykv keyspaces update {name} {DEFAULT_KEY_MODE}=txn`"
+            );
+            Error::refused(Code::InvalidRequest, message)
+        })
+    }
+
+    /// Returns the metadata with which to create this keyspace in another cluster. It states the
+    /// default key mode, because the new keyspace would otherwise default to transactional keys.
+    #[must_use]
+    pub fn for_copy(&self) -> Keyspace {
+        let mut copy = self.clone();
+        let mode = self.default_key_mode().unwrap_or(KeyMode::Raw);
+        copy.config.insert(DEFAULT_KEY_MODE.to_owned(), mode.short_name().to_owned());
+        copy
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds keys of the other kind, and releases the key mode.
+//! Chooses the default kind of key, finds keys of the other kind, and releases the key mode.
 //!
 //! The scheduler decides whether a release is safe (`scheduler/key_mode.rs`). The
 //! client retries, and runs GC to remove the versions of deleted keys.
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
-use types::{Cf, Code, KeyMode, KeyRange};
+use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange};
 
-use super::{Client, gc::LIFE_TIME_MIN};
-use crate::{Direction, Error, Result};
+use super::{Client, gc::LIFE_TIME_MIN, keyspace::Scope, wire};
+use crate::{Direction, Error, Result, key_mode::DEFAULT_KEYSPACE};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -18,6 +18,51 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
+    /// Fetches the kind of key that the command line and the JSON API use unless a request names one.
+    ///
+    /// | API mode | Default |
+    /// |---|---|
+    /// | v1 | The pinned key mode, or transactional keys before the first write |
+    /// | v1ttl | Raw keys |
+    /// | v2 | The [default](crate::Keyspace::default_key_mode) of this client's keyspace |
+    ///
+    /// The course's standalone server defaults to raw keys before its first write.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable, or if the keyspace's config is invalid.
+    /// Returns [`Code::Unsupported`] on [TiKV](Client::is_tikv), which records no key mode.
+    pub async fn default_key_mode(&self) -> Result<KeyMode> {
+        self.require_tinykv()?;
+        self.wait_for_scope(self.inner.call.timeout).await?;
+        let keyspace = match self.scope() {
+            Scope::V1 if self.api_mode() == ApiMode::V1Ttl => return Ok(KeyMode::Raw),
+            Scope::V1 => {
+                let state = self.inner.scheduler.get_cluster_state().await?;
+                let unpinned = if state.prefers_raw_keys { KeyMode::Raw } else { KeyMode::Txn };
+                return Ok(wire::key_mode(state.key_mode).unwrap_or(unpinned));
+            }
+            Scope::Keyspace(id) => id,
+            Scope::FullKeys => DEFAULT_KEYSPACE,
+        };
+        self.keyspace_by_id(keyspace).await?.default_key_mode()
+    }
+
+    /// Returns the first key in `range` that a request for keys of the kind `used` cannot see. Only
+    /// API mode v2 has both kinds, so the call sends no request in the other modes.
+    #[doc(hidden)]
+    pub fn first_missed_key(
+        &self,
+        used: KeyMode,
+        range: KeyRange,
+    ) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(async move {
+            if self.layout().keyspace().is_none() {
+                return Ok(None);
+            }
+            self.first_key(used.other(), range).await
+        })
+    }
+
     /// Returns the other kind of key if `range` has such keys, but none of the kind `used`. Only API
     /// mode v2 needs this search. It serves hints, so a failure only gives `None`.
     #[doc(hidden)]
@@ -27,15 +72,13 @@ impl Client {
         range: KeyRange,
     ) -> BoxFuture<'_, Option<KeyMode>> {
         Box::pin(async move {
-            self.layout().keyspace()?;
-            let other = if used == KeyMode::Raw { KeyMode::Txn } else { KeyMode::Raw };
             let search = async {
-                Ok(self.has_keys(other, range.clone()).await?
-                    && !self.has_keys(used, range).await?)
+                Ok(self.first_missed_key(used, range.clone()).await?.is_some()
+                    && self.first_key(used, range).await?.is_none())
             };
 
             match timeout(SEARCH_TIMEOUT.min(self.inner.call.timeout), search).await {
-                Ok(Result::<bool>::Ok(is_missed)) => is_missed.then_some(other),
+                Ok(Result::<bool>::Ok(is_missed)) => is_missed.then_some(used.other()),
                 failure => {
                     tracing::debug!(?failure, "cannot search for the other kind of key");
                     None
@@ -44,14 +87,17 @@ impl Client {
         })
     }
 
-    async fn has_keys(&self, mode: KeyMode, range: KeyRange) -> Result<bool> {
+    /// Returns the first key of the kind `mode` in `range`.
+    #[doc(hidden)]
+    pub async fn first_key(&self, mode: KeyMode, range: KeyRange) -> Result<Option<Bytes>> {
         let first = match mode {
             KeyMode::Raw => self.raw().scan_with(range, 1, Direction::Forward, true).await?,
             KeyMode::Txn => {
-                self.txn().begin().await?.scan_with(range, 1, Direction::Forward, true).await?
+                let snapshot = self.txn().snapshot(self.timestamp().await?);
+                snapshot.scan_with(range, 1, Direction::Forward, true).await?
             }
         };
-        Ok(!first.is_empty())
+        Ok(first.into_iter().next().map(|pair| pair.key))
     }
 
     /// Releases the key mode of an API v1 cluster that holds no keys, so that the next write pins
@@ -107,7 +153,7 @@ impl Client {
         };
 
         if self.cluster_state().await?.key_mode == Some(KeyMode::Txn) {
-            let has_keys = self.has_keys(KeyMode::Txn, KeyRange::all()).await?;
+            let has_keys = self.first_key(KeyMode::Txn, KeyRange::all()).await?.is_some();
             return if has_keys { reject("transactional keys") } else { Ok(()) };
         }
         for cf in Cf::ALL {

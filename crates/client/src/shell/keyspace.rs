@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use proto::keyspacepb::{
     self, get_all_keyspaces_request::StartKeyspace, keyspace_client::KeyspaceClient, keyspace_meta,
-    update_keyspace_state_request,
+    load_keyspace_by_id_request, update_keyspace_state_request,
 };
 use serde_json::json;
 use tonic::{Response, Status};
-use types::{ApiMode, ApiVersion, Code, KeyMode};
+use types::{ApiMode, ApiVersion, Code, KeyMode, keyspace::DEFAULT_KEY_MODE};
 
 use super::{
     Client,
@@ -87,6 +87,17 @@ impl Client {
     /// Returns an error if the cluster's API mode is not v2, or if the keyspace does not exist or
     /// is not enabled.
     pub async fn with_keyspace(&self, name: &str) -> Result<Client> {
+        let problem = match self.keyspace_by_name(name).await? {
+            Some(Keyspace { id, state: KeyspaceState::Enabled, .. }) => {
+                return Ok(Client { scope: Some(Scope::Keyspace(id)), ..self.clone() });
+            }
+            Some(Keyspace { state, .. }) => format!("is {state:?}").to_lowercase(),
+            None => "does not exist".to_owned(),
+        };
+        Err(Error::refused(Code::InvalidRequest, format!("keyspace {name} {problem}")))
+    }
+
+    async fn keyspace_by_name(&self, name: &str) -> Result<Option<Keyspace>> {
         self.wait_for_scope(self.inner.call.timeout).await?;
         if self.scope() == Scope::V1 {
             let message = format!("cannot use keyspace {name}: keyspaces require API mode v2");
@@ -100,15 +111,21 @@ impl Client {
             let request = keyspacepb::LoadKeyspaceRequest { header, name, ..Default::default() };
             async move { KeyspaceClient::new(channel).load_keyspace(request).await }
         });
+        loaded.await?.keyspace.map(keyspace).transpose()
+    }
 
-        let problem = match loaded.await?.keyspace.map(keyspace).transpose()? {
-            Some(Keyspace { id, state: KeyspaceState::Enabled, .. }) => {
-                return Ok(Client { scope: Some(Scope::Keyspace(id)), ..self.clone() });
-            }
-            Some(Keyspace { state, .. }) => format!("is {state:?}").to_lowercase(),
-            None => "does not exist".to_owned(),
-        };
-        Err(Error::refused(Code::InvalidRequest, format!("keyspace {name} {problem}")))
+    pub(super) async fn keyspace_by_id(&self, id: u32) -> Result<Keyspace> {
+        let scheduler = &self.inner.scheduler;
+        let loaded = scheduler.call_with_failover(|channel| {
+            let request = keyspacepb::LoadKeyspaceByIdRequest {
+                header: scheduler.header(),
+                keyspace: Some(load_keyspace_by_id_request::Keyspace::Id(id)),
+            };
+            async move { KeyspaceClient::new(channel).load_keyspace_by_id(request).await }
+        });
+        let missing =
+            || Error::refused(Code::InvalidRequest, format!("keyspace {id} does not exist"));
+        keyspace(loaded.await?.keyspace.ok_or_else(missing)?)
     }
 
     /// Returns a client that adds no keyspace prefix, for tools that operate on a whole cluster.
@@ -185,8 +202,53 @@ impl Client {
         Ok(all)
     }
 
+    /// Creates the keyspace `name` with the next unused ID, unless it exists. Returns whether this
+    /// call has created it. Requires the `admin` role if authorization is enabled.
+    ///
+    /// # Errors
+    /// Returns an error if the cluster's API mode is not v2, if the name is invalid, or if the
+    /// scheduler is unreachable.
+    pub async fn new_keyspace(&self, name: &str) -> Result<bool> {
+        self.require_tinykv()?;
+        if self.keyspace_by_name(name).await?.is_some() {
+            return Ok(false);
+        }
+
+        let create = Method::Post(json!({ "name": name }));
+        match self.admin().request(create, "/pd/api/v2/keyspaces").await {
+            Ok(_) => Ok(true),
+            // Another client has won the race.
+            Err(_) if matches!(self.keyspace_by_name(name).await, Ok(Some(_))) => Ok(false),
+            Err(error) => Err(error.during(&format!("create keyspace {name}"))),
+        }
+    }
+
+    /// Sets the kind of key that requests to the keyspace `name` use unless they name one. Requires
+    /// the `admin` role if authorization is enabled.
+    ///
+    /// # Errors
+    /// Returns an error if the cluster's API mode is not v2, if the keyspace does not exist or is
+    /// archived, or if the scheduler is unreachable.
+    pub async fn set_default_key_mode(&self, name: &str, mode: KeyMode) -> Result<()> {
+        self.require_tinykv()?;
+        let Some(found) = self.keyspace_by_name(name).await? else {
+            let message = format!("keyspace {name} does not exist");
+            return Err(Error::refused(Code::InvalidRequest, message));
+        };
+        // A call that changes nothing needs no role, and also works on an earlier release.
+        if found.default_key_mode().is_ok_and(|current| current == mode) {
+            return Ok(());
+        }
+
+        let update = Method::Patch(json!({ "config": { DEFAULT_KEY_MODE: mode.short_name() } }));
+        let path = format!("/pd/api/v2/keyspaces/{name}/config");
+        let updated = self.admin().request(update, &path).await;
+        updated.map(drop).map_err(|error| error.during(&format!("update keyspace {name}")))
+    }
+
     /// Registers a keyspace with the given ID, name, settings and state. Requires the `admin` role
-    /// if authorization is enabled.
+    /// if authorization is enabled. The keyspace defaults to transactional keys, unless its settings
+    /// say otherwise (see [`Keyspace::for_copy`]).
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable, or if the name or ID is invalid or belongs
