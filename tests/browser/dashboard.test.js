@@ -113,7 +113,7 @@ test("stores appear, and their labels stay text", async () => {
 });
 
 test("a split appears, and its key stays text", async () => {
-  await cluster.run("put", "--txn", HOSTILE, "value");
+  await cluster.run("put", HOSTILE, "value");
   const [region] = (await pd("regions")).regions;
   tabs.region = await open(`regions/${region.id}`);
   await tabs.regions.locator("[type=search]").fill("typed text");
@@ -128,9 +128,9 @@ test("a split appears, and its key stays text", async () => {
 
 test("locks and waits appear", async () => {
   const lock = `begin pessimistic\nput ${HOSTILE} value\n`;
-  cluster.background(["shell", "--txn"], lock);
+  cluster.background(["shell"], lock);
   await shows(tabs.transactions, "#locks .key", HOSTILE);
-  cluster.background(["shell", "--txn", "--keep-going", "--timeout", "5m"], lock.repeat(50));
+  cluster.background(["shell", "--keep-going", "--timeout", "5m"], lock.repeat(50));
   await shows(tabs.transactions, "#waits .edge text", "</script>");
 });
 

@@ -257,7 +257,7 @@ def main() -> None:
         cluster = Cluster(args.tinykv, folder / "cluster", 3, SETTINGS, schedulers=3)
         stack.enter_context(cluster).until_replicated()
         soak = Soak(args.tinykv, folder, cluster)
-        soak.tinykv("put", "--txn", "soak", "started")
+        soak.tinykv("put", "soak", "started")
         soak.follower.start()
         stack.callback(soak.follower.kill)
 

@@ -153,8 +153,14 @@ enum Command {
     Scan(data::ScanArgs),
     /// Count the keys in a range.
     Count(data::CountArgs),
-    /// Set a key only if it has the expected value (compare-and-swap).
+    /// Set a key only if it has the expected value or version (compare-and-swap).
     Cas(data::CasArgs),
+    /// Atomically add a number to a counter, and print the sum.
+    Add(data::AddArgs),
+    /// Print the remaining time to live (TTL) of a key.
+    Ttl(data::TtlArgs),
+    /// Set, extend or remove the TTL of a key, and keep its value.
+    Expire(data::ExpireArgs),
     /// Print the changes to the keys with a prefix as they happen.
     Watch(watch::WatchArgs),
     /// Export keys and values as JSON Lines or CSV.
@@ -246,6 +252,9 @@ pub fn main() -> ExitCode {
         Command::Scan(args) => data::scan(global, args),
         Command::Count(args) => data::count(global, args),
         Command::Cas(args) => data::cas(global, args),
+        Command::Add(args) => data::add(global, args),
+        Command::Ttl(args) => data::ttl(global, args),
+        Command::Expire(args) => data::expire(global, args),
         Command::Watch(args) => watch::run(global, &args),
         Command::Export(args) => exchange::export(global, args),
         Command::Import(args) => exchange::import(global, args),

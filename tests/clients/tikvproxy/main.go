@@ -116,9 +116,9 @@ func (t test) checkBench() {
 }
 
 func (t test) checkTTL() {
-	t.run(t.source, "put session 1 --ttl 1h", 0, "")
+	t.run(t.source, "put session 1 --ttl 1h --raw", 0, "")
 	t.copy("", 0, "1 written")
-	t.run(t.target, "export --prefix session", 0, "expire_at_ms")
+	t.run(t.target, "export --prefix session --raw", 0, "expire_at_ms")
 }
 
 func (t test) checkTsoWait() {

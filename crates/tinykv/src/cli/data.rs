@@ -1,4 +1,4 @@
-//! The data commands: get, put, delete, scan, count and cas. This file turns their arguments into
+//! The data commands, such as get, put and scan. This file turns their arguments into
 //! an [`Op`]. The submodules execute and print it, also for the interactive shell.
 //!
 //! Key arguments may contain escape sequences. Value arguments are taken literally, because values
@@ -19,15 +19,14 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use client::Direction;
-use serde_json::json;
-use types::{KeyRange, key::prefix_end, limits, parse};
+use types::{KeyMode, KeyRange, TimeStamp, limits, parse};
 
 use super::{
     CliError, Format, Global, confirm::confirm, connection::block_on, key_mode::PinNotice, output,
 };
 
-pub(super) use op::Op;
-pub(super) use print::escape_value;
+pub(super) use op::{NewTtl, Op, ReadArgs, parse_delta, parse_new_ttl, parse_timestamp};
+pub(super) use print::{escape_value, write_commit};
 pub(super) use scope::ScopeArgs;
 
 /// A key argument, with its escape sequences or hex notation decoded.
@@ -45,17 +44,23 @@ pub(super) struct GetArgs {
     #[arg(value_parser = parse_key)]
     key: Key,
     /// Print the value without a trailing newline.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "versions")]
     bare: bool,
     /// List all keys that start with KEY, like `tinykv scan --prefix KEY`.
     #[arg(long, conflicts_with = "bare")]
     prefix: bool,
+    #[command(flatten)]
+    read: ReadArgs,
     #[command(flatten)]
     scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv put`.
 #[derive(Debug, Args)]
+#[command(
+    after_long_help = "With -o json, each write of a transactional key prints its commit timestamp, \
+        which is the key's new version."
+)]
 pub(super) struct PutArgs {
     /// Key to write: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
@@ -63,7 +68,7 @@ pub(super) struct PutArgs {
     /// Value to write, taken literally. Use - to read the value from standard input.
     #[arg(allow_negative_numbers = true)]
     value: String,
-    /// Time to live (TTL) after which the key expires. Requires API mode v1ttl or v2.
+    /// Time to live (TTL), such as 90s or 1h. Without it, the key never expires.
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
@@ -82,6 +87,9 @@ pub(super) struct DeleteArgs {
     /// Skip the confirmation prompt.
     #[arg(long, requires = "prefix")]
     yes: bool,
+    /// Delete the key only if it has this version.
+    #[arg(long, value_name = "VERSION", value_parser = parse_timestamp, conflicts_with = "prefix")]
+    if_version: Option<TimeStamp>,
     #[command(flatten)]
     scope: ScopeArgs,
 }
@@ -124,7 +132,7 @@ impl RangeArgs {
     fn into_range(self) -> KeyRange {
         let bound = |key: Option<Key>| key.map_or_else(Bytes::new, |key| key.0);
         match self.prefix {
-            Some(Key(prefix)) => prefix_range(prefix),
+            Some(Key(prefix)) => KeyRange::prefix(prefix),
             None => KeyRange { start: bound(self.start), end: bound(self.end) },
         }
     }
@@ -133,12 +141,15 @@ impl RangeArgs {
 /// Arguments for `tinykv count`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "The command scans the keys one page at a time. Transactional keys are \
+    after_long_help = "The stores count the keys without sending them. Transactional keys are \
         counted in one snapshot. A count of raw keys may include concurrent writes."
 )]
 pub(super) struct CountArgs {
     #[command(flatten)]
     range: RangeArgs,
+    /// Count the keys as of this timestamp, such as the version of an earlier write.
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_timestamp)]
+    at: Option<TimeStamp>,
     #[command(flatten)]
     scope: ScopeArgs,
 }
@@ -158,8 +169,10 @@ pub(super) struct ScanArgs {
     #[arg(long)]
     keys_only: bool,
     /// Print only the number of keys.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "versions")]
     count: bool,
+    #[command(flatten)]
+    read: ReadArgs,
     #[command(flatten)]
     scope: ScopeArgs,
 }
@@ -167,13 +180,14 @@ pub(super) struct ScanArgs {
 /// Arguments for `tinykv cas`.
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "tinykv cas [OPTIONS] KEY EXPECTED NEW\n       tinykv cas [OPTIONS] --absent KEY NEW"
+    override_usage = "tinykv cas [OPTIONS] KEY EXPECTED NEW\n       tinykv cas [OPTIONS] --absent KEY NEW\n       \
+        tinykv cas [OPTIONS] --if-version VERSION KEY NEW"
 )]
 pub(super) struct CasArgs {
     /// Key to update: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// Expected current value, taken literally. Omit this argument when using --absent.
+    /// Expected current value, taken literally. Omit it with --absent or --if-version.
     #[arg(value_name = "EXPECTED", allow_negative_numbers = true)]
     first: String,
     /// New value, taken literally. Use - to read the value from standard input.
@@ -182,21 +196,85 @@ pub(super) struct CasArgs {
     /// Set the key only if it does not exist.
     #[arg(long)]
     absent: bool,
-    /// Time to live (TTL) of the new value. Requires API mode v1ttl or v2.
+    /// Set the key only if it has this version, which `tinykv get --versions` prints.
+    #[arg(long, value_name = "VERSION", value_parser = parse_timestamp, conflicts_with = "absent")]
+    if_version: Option<TimeStamp>,
+    /// Time to live (TTL) of the new value. Without it, the key never expires.
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
     scope: ScopeArgs,
 }
 
+/// Arguments for `tinykv add`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "A missing key counts as 0. An existing key keeps its expiry time. The command \
+        fails and changes nothing if the value is not a decimal integer, or if the sum does not fit \
+        into a signed 64-bit integer."
+)]
+pub(super) struct AddArgs {
+    /// Key of the counter: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
+    #[arg(value_parser = parse_key)]
+    key: Key,
+    /// Number to add, which may be negative.
+    #[arg(default_value = "1", allow_negative_numbers = true, value_parser = parse_delta)]
+    delta: i64,
+    /// Time to live (TTL) of the key, if this command creates it.
+    #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    scope: ScopeArgs,
+}
+
+/// Arguments for `tinykv ttl`.
+#[derive(Debug, Args)]
+pub(super) struct TtlArgs {
+    /// Key to look up: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
+    #[arg(value_parser = parse_key)]
+    key: Key,
+    #[command(flatten)]
+    scope: ScopeArgs,
+}
+
+/// Arguments for `tinykv expire`.
+#[derive(Debug, Args)]
+pub(super) struct ExpireArgs {
+    /// Key to update: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
+    #[arg(value_parser = parse_key)]
+    key: Key,
+    /// New time to live (TTL) from now, such as 90s or 1h. Use never to remove the TTL.
+    #[arg(value_name = "DURATION", value_parser = parse_new_ttl)]
+    ttl: NewTtl,
+    #[command(flatten)]
+    scope: ScopeArgs,
+}
+
 /// Runs `tinykv get KEY`.
 pub(super) fn get(global: &Global, args: GetArgs) -> Result<(), CliError> {
-    if args.prefix {
-        let range = prefix_range(args.key.0);
-        let scan = Op::Scan { range, limit: None, direction: Direction::Forward, keys_only: false };
-        return run(global, &args.scope, scan);
-    }
-    run(global, &args.scope, Op::Get { key: args.key.0, bare: args.bare })
+    let GetArgs { key: Key(key), bare, prefix, read, scope } = args;
+    let op = if prefix {
+        let range = KeyRange::prefix(key);
+        Op::Scan { range, limit: None, direction: Direction::Forward, keys_only: false, read }
+    } else {
+        Op::Get { key, bare, read }
+    };
+    run(global, &scope, op)
+}
+
+/// Runs `tinykv add KEY DELTA`.
+pub(super) fn add(global: &Global, args: AddArgs) -> Result<(), CliError> {
+    run(global, &args.scope, Op::Add { key: args.key.0, delta: args.delta, ttl: args.ttl })
+}
+
+/// Runs `tinykv ttl KEY`.
+pub(super) fn ttl(global: &Global, args: TtlArgs) -> Result<(), CliError> {
+    run(global, &args.scope, Op::Ttl { key: args.key.0 })
+}
+
+/// Runs `tinykv expire KEY DURATION`.
+pub(super) fn expire(global: &Global, args: ExpireArgs) -> Result<(), CliError> {
+    run(global, &args.scope, Op::Expire { key: args.key.0, ttl: args.ttl.0 })
 }
 
 /// Runs `tinykv put KEY VALUE`.
@@ -211,8 +289,16 @@ pub(super) fn put(global: &Global, args: PutArgs) -> Result<(), CliError> {
 /// Runs `tinykv delete KEY`.
 pub(super) fn delete(global: &Global, args: DeleteArgs) -> Result<(), CliError> {
     match (args.key, args.prefix) {
-        (_, Some(Key(prefix))) => delete_keys(global, &args.scope, prefix_range(prefix), args.yes),
-        (Some(Key(key)), None) => run(global, &args.scope, Op::Delete { key }),
+        (_, Some(Key(prefix))) => {
+            delete_keys(global, &args.scope, KeyRange::prefix(prefix), args.yes)
+        }
+        (Some(Key(key)), None) => {
+            let op = match args.if_version {
+                Some(version) => Op::WriteIfVersion { key, version, new: None, ttl: None },
+                None => Op::Delete { key },
+            };
+            run(global, &args.scope, op)
+        }
         (None, None) => Err(CliError::usage("delete requires a key or --prefix")),
     }
 }
@@ -235,7 +321,7 @@ fn delete_keys(
     yes: bool,
 ) -> Result<(), CliError> {
     if !yes {
-        let key_count = count_keys(global, scope, range.clone(), Some(limits::CLIENT_SCAN_PAGE))?;
+        let key_count = count_keys(global, scope, range.clone(), limits::CLIENT_SCAN_PAGE, None)?;
         let qualifier = if key_count < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
         confirm(yes, &format!("Delete {qualifier}{}?", output::count(key_count, "key")))?;
     }
@@ -244,21 +330,7 @@ fn delete_keys(
 
 /// Runs `tinykv count [START] [END]`.
 pub(super) fn count(global: &Global, args: CountArgs) -> Result<(), CliError> {
-    print_count(global, &args.scope, args.range.into_range(), None)
-}
-
-fn print_count(
-    global: &Global,
-    scope: &ScopeArgs,
-    range: KeyRange,
-    limit: Option<usize>,
-) -> Result<(), CliError> {
-    let count = count_keys(global, scope, range, limit)?;
-    let text = match global.output {
-        Format::Json => json!({ "count": count }).to_string(),
-        Format::Table | Format::Plain => count.to_string(),
-    };
-    Ok(writeln!(io::stdout().lock(), "{text}")?)
+    run(global, &args.scope, Op::Count { range: args.range.into_range(), at: args.at })
 }
 
 /// Counts the keys in `range`, up to `limit`.
@@ -266,53 +338,57 @@ fn count_keys(
     global: &Global,
     scope: &ScopeArgs,
     range: KeyRange,
-    limit: Option<usize>,
+    limit: usize,
+    at: Option<TimeStamp>,
 ) -> Result<usize, CliError> {
-    let scan = Op::Scan { range, limit, direction: Direction::Forward, keys_only: true };
+    let read = ReadArgs { versions: false, at };
+    let direction = Direction::Forward;
+    let scan = Op::Scan { range, limit: Some(limit), direction, keys_only: true, read };
     block_on(execute(global, scope, &scan, Format::Plain, &mut io::sink()))
 }
 
 /// Runs `tinykv scan [START] [END]`.
 pub(super) fn scan(global: &Global, args: ScanArgs) -> Result<(), CliError> {
-    let range = args.range.into_range();
-    if args.count {
-        return print_count(global, &args.scope, range, args.limit);
+    let ScanArgs { range, limit, reverse, keys_only, count, read, scope } = args;
+    let range = range.into_range();
+    match limit {
+        Some(limit) if count => {
+            let count = count_keys(global, &scope, range, limit, read.at)?;
+            Ok(print::write_count(&mut io::stdout().lock(), global.output, count as u64)?)
+        }
+        None if count => run(global, &scope, Op::Count { range, at: read.at }),
+        _ => {
+            let direction = if reverse { Direction::Reverse } else { Direction::Forward };
+            run(global, &scope, Op::Scan { range, limit, direction, keys_only, read })
+        }
     }
-
-    let direction = if args.reverse { Direction::Reverse } else { Direction::Forward };
-    run(
-        global,
-        &args.scope,
-        Op::Scan { range, limit: args.limit, direction, keys_only: args.keys_only },
-    )
 }
 
 /// Runs `tinykv cas KEY EXPECTED NEW`.
 pub(super) fn cas(global: &Global, args: CasArgs) -> Result<(), CliError> {
-    let (expected, new) = match (args.absent, args.second) {
-        (false, Some(new)) => (Some(Bytes::from(args.first)), new),
-        (true, None) => (None, args.first),
+    let CasArgs { key: Key(key), first, second, absent, if_version, ttl, scope } = args;
+    let (expected, new) = match (absent || if_version.is_some(), second) {
+        (false, Some(new)) => (Some(Bytes::from(first)), new),
+        (true, None) => (None, first),
         (false, None) => {
             return Err(cas_usage("cas requires EXPECTED and NEW, or --absent and NEW"));
         }
-        (true, Some(_)) => return Err(cas_usage("EXPECTED cannot be used with --absent")),
+        (true, Some(_)) => {
+            return Err(cas_usage("EXPECTED cannot be used with --absent or --if-version"));
+        }
     };
-    run(
-        global,
-        &args.scope,
-        Op::Cas { key: args.key.0, expected, new: read_value_arg(new)?, ttl: args.ttl },
-    )
+
+    let new = read_value_arg(new)?;
+    let op = match if_version {
+        Some(version) => Op::WriteIfVersion { key, version, new: Some(new), ttl },
+        None => Op::Cas { key, expected, new, ttl },
+    };
+    run(global, &scope, op)
 }
 
 fn cas_usage(message: &str) -> CliError {
     CliError::usage(message)
         .with_remedy("tinykv cas KEY EXPECTED NEW, or: tinykv cas --absent KEY NEW")
-}
-
-/// Returns the range of all keys with the given prefix.
-pub(super) fn prefix_range(prefix: Bytes) -> KeyRange {
-    let end = prefix_end(&prefix).into();
-    KeyRange { start: prefix, end }
 }
 
 /// Resolves a value argument, reading standard input if the argument is `-`.
@@ -343,8 +419,8 @@ async fn execute(
 ) -> Result<usize, CliError> {
     let client = scope.connect(global).await?;
     let mode = scope.mode(&client).await?;
-    let mut notice = if op.is_write() {
-        PinNotice::for_scope(&client, scope).await?
+    let mut notice = if op.is_write() && scope.named_mode() == Some(KeyMode::Raw) {
+        PinNotice::new(&client).await?
     } else {
         PinNotice::default()
     };
@@ -390,9 +466,8 @@ mod tests {
         else {
             panic!()
         };
-        assert_eq!(args.scope.cf, Cf::Write);
-        assert_eq!(prefix_range(args.range.prefix.unwrap().0), KeyRange::new("a", "b"));
-        assert_eq!(prefix_range(Bytes::from_static(b"\xff")), KeyRange::new(&b"\xff"[..], ""));
+        assert_eq!((args.scope.cf(), args.scope.named_mode()), (Cf::Write, Some(KeyMode::Raw)));
+        assert_eq!(args.range.into_range(), KeyRange::new("a", "b"));
 
         for invalid_args in [
             vec!["t", "get", "0xzz"],

@@ -63,6 +63,7 @@ impl Exit {
             | Code::KeyExists
             | Code::Deadlock
             | Code::TxnAborted
+            | Code::DeadlinePassed
             | Code::LockedByNewer
             | Code::KeyLocked => Exit::Conflict,
             Code::NotAvailableYet
@@ -78,6 +79,7 @@ impl Exit {
             | Code::KeyspacePrefix
             | Code::TtlNotEnabled
             | Code::LevelNotKnown
+            | Code::UpgradeUnfinished
             | Code::RestoreOccupied
             | Code::Unsupported => Exit::Refused,
             Code::UnknownColumnFamily
@@ -88,6 +90,7 @@ impl Exit {
             | Code::ResponseTooLarge
             | Code::ReadOnlyStandby
             | Code::BelowSafePoint
+            | Code::InvalidCounter
             | Code::InvalidRequest => Exit::Usage,
             // The catalogue marks `DiskFull` as retryable, but rerunning the command fails until an
             // operator frees disk space.

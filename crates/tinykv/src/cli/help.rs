@@ -11,8 +11,11 @@ use super::Cli;
 
 const GROUPS: [(&str, &str); 5] = [
     ("Everyday", "dev put get scan delete watch shell status explain"),
-    ("Data", "cas count delete-range export import copy backup restore keyspaces key-mode"),
-    ("Cluster", "start config stores regions placement operators scheduler level cert key"),
+    ("Data", "cas add ttl expire count delete-range export import copy backup restore keyspaces"),
+    (
+        "Cluster",
+        "start config stores regions placement operators scheduler level key-mode cert key",
+    ),
     ("Maintenance", "top locks du doctor probe ok-to-stop gc barriers verify debug recover"),
     ("Other", "bench completions man version"),
 ];

@@ -1,12 +1,12 @@
 //! Stops commands that would use the wrong kind of key, and explains the misses of the others.
 //!
-//! In API mode v2, a command that names no kind uses raw keys. It fails if it addresses a
-//! transactional key, so that it never reports a part of the data as the whole.
+//! In API mode v2, a command that names no kind uses the keyspace's default. It fails if it addresses
+//! a key of the other kind, so that it never reports a part of the data as the whole.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, Direction};
+use client::Client;
 use types::{Code, KeyMode, KeyRange};
 
 use super::{CliError, data::Op, output::escape};
@@ -32,35 +32,42 @@ impl Hints<'_> {
                 Op::Ttl { .. } | Op::Put { ttl: Some(_), .. } => {
                     return Err(unsupported_on_tikv("use a TTL"));
                 }
-                Op::Get { .. } | Op::Put { .. } | Op::Delete { .. } | Op::Scan { .. } => {}
+                _ => {}
             }
         }
 
         match op {
-            // A read is checked only after a miss. A TTL implies a raw key.
-            Op::Get { .. }
-            | Op::Ttl { .. }
-            | Op::Put { ttl: Some(_), .. }
-            | Op::Cas { ttl: Some(_), .. } => Ok(()),
-            Op::Put { key, .. } | Op::Cas { key, .. } | Op::Delete { key } => {
-                self.check_range(KeyRange::point(key)).await
+            // A read is checked only after a miss.
+            Op::Get { .. } | Op::Ttl { .. } => Ok(()),
+            // Where raw keys are the default, a TTL has always meant a raw key.
+            Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. }
+                if self.mode == KeyMode::Raw =>
+            {
+                Ok(())
             }
-            Op::Scan { range, .. } | Op::DeleteRange { range } => {
+            Op::Put { key, .. }
+            | Op::Delete { key }
+            | Op::Cas { key, .. }
+            | Op::WriteIfVersion { key, .. }
+            | Op::Add { key, .. }
+            | Op::Expire { key, .. } => self.check_range(KeyRange::point(key)).await,
+            Op::Scan { range, .. } | Op::Count { range, .. } | Op::DeleteRange { range } => {
                 self.check_range(range.clone()).await
             }
         }
     }
 
-    /// Fails if the command uses raw keys only by default, and `range` has a transactional key.
+    /// Fails if the command uses its kind of key only by default, and `range` has the other kind.
     pub(super) async fn check_range(&self, range: KeyRange) -> Result<(), CliError> {
-        if self.is_deliberate || self.mode == KeyMode::Txn || !self.is_v2() {
+        if self.is_deliberate {
             return Ok(());
         }
+        let Some(key) = self.client.first_missed_key(self.mode, range).await? else {
+            return Ok(());
+        };
 
-        let snapshot = self.client.txn().snapshot(self.client.timestamp().await?);
-        let found = snapshot.scan_with(range, 1, Direction::Forward, true).await?;
-        let Some(pair) = found.first() else { return Ok(()) };
-        let message = format!("the command would miss the transactional key {}", escape(&pair.key));
+        let message =
+            format!("the command would miss the {} key {}", self.mode.other(), escape(&key));
         Err(CliError::new(Code::KeyModeConflict, message)
             .with_cause(
                 "In API mode v2, raw and transactional keys are separate, and a command works on \
@@ -76,39 +83,28 @@ impl Hints<'_> {
         result: Result<usize, CliError>,
     ) -> Result<usize, CliError> {
         let Err(error) = result else { return result };
-        if let (Op::Get { key, .. }, Some(Code::KeyNotFound)) = (op, error.code()) {
-            self.check_range(KeyRange::point(key)).await?;
-        }
-        Err(self.explain_error(op, error).await)
-    }
+        let key = match (op, error.code()) {
+            (Op::Get { key, .. } | Op::Ttl { key }, Some(Code::KeyNotFound)) => {
+                self.check_range(KeyRange::point(key)).await?;
+                key
+            }
+            (Op::Cas { key, .. }, Some(Code::CasMismatch)) => key,
+            _ => return Err(error),
+        };
 
-    fn is_v2(&self) -> bool {
-        self.client.layout().keyspace().is_some()
-    }
-
-    async fn explain_error(&self, op: &Op, error: CliError) -> CliError {
-        match (op, error.code()) {
-            (Op::Get { key, .. } | Op::Ttl { key }, Some(Code::KeyNotFound))
-            | (Op::Cas { key, .. }, Some(Code::CasMismatch)) => match self.find_key(key).await {
-                Some((kind, remedy)) => error
-                    .with_cause(format!("The key exists among the {kind}, which are separate."))
-                    .with_remedy(remedy),
-                None => error,
-            },
-            // The other key mode of a v1 cluster has no TTLs either.
-            (
-                Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. },
-                Some(Code::Unsupported | Code::KeyModeConflict),
-            ) if !self.is_v2() => error
-                .with_cause("Only raw keys can expire, and only in API mode v1ttl or v2.")
-                .with_remedy(Code::TtlNotEnabled.entry().remedy),
-            _ => error,
-        }
+        Err(match self.find_key(key).await {
+            Some((kind, remedy)) => error
+                .with_cause(format!("The key exists among the {kind}, which are separate."))
+                .with_remedy(remedy),
+            None => error,
+        })
     }
 
     /// Returns the other keys among which `key` exists, and how to read them.
     async fn find_key(&self, key: &Bytes) -> Option<(String, &'static str)> {
-        if let Some(other) = self.client.missed_key_mode(self.mode, KeyRange::point(key)).await {
+        if self.is_deliberate
+            && let Some(other) = self.client.missed_key_mode(self.mode, KeyRange::point(key)).await
+        {
             return Some((format!("{other} keys"), remedy(other)));
         }
 

@@ -1,4 +1,4 @@
-//! `tinykv key-mode`, and the notice of a command that pins the key mode.
+//! `tinykv key-mode`, and the notice of a command that pins raw keys.
 
 use std::{
     io::{self, Write as _},
@@ -13,14 +13,13 @@ use types::{ApiMode, Code, KeyMode};
 use super::{
     CliError, Format, Global,
     connection::{block_on, connect},
-    data::ScopeArgs,
     output,
 };
 
 /// Arguments for `tinykv key-mode`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "In API mode v1, the first write pins the cluster to raw or transactional \
+    after_long_help = "In API mode v1, the first write pins the cluster to transactional or raw \
         keys. Requests of the other kind then fail with TK4101. TiDB needs transactional keys. \
         The setting storage.key-mode chooses the mode in advance.\n\nTo start over, delete ALL \
         keys and release the mode:\n  tinykv delete --prefix ''\n  tinykv key-mode release"
@@ -43,56 +42,35 @@ enum Action {
     },
 }
 
-/// Tells the user when a command has pinned the key mode.
+/// Tells the user when a command has pinned the key mode to raw keys, which rules out most features.
 #[derive(Clone, Copy, Default)]
 pub(super) struct PinNotice {
     is_unpinned: bool,
-    /// Whether the user chose the mode with a flag, and so needs no advice on undoing it.
-    is_deliberate: bool,
 }
 
 impl PinNotice {
     /// Must be called before the command's first write.
     pub(super) async fn new(client: &Client) -> Result<PinNotice, CliError> {
-        let state = client.cluster_state().await?;
-        let is_unpinned = state.api_mode == ApiMode::V1 && state.key_mode.is_none();
-        Ok(PinNotice { is_unpinned, is_deliberate: false })
-    }
-
-    /// Like [`PinNotice::new`], for a command that takes `--raw` or `--txn`.
-    pub(super) async fn for_scope(
-        client: &Client,
-        scope: &ScopeArgs,
-    ) -> Result<PinNotice, CliError> {
         if client.is_tikv() {
             return Ok(PinNotice::default());
         }
-        Ok(PinNotice { is_deliberate: scope.raw || scope.txn, ..PinNotice::new(client).await? })
+        let state = client.cluster_state().await?;
+        Ok(PinNotice { is_unpinned: state.api_mode == ApiMode::V1 && state.key_mode.is_none() })
     }
 
-    /// Like [`PinNotice::new`], for a command that pins only a mode that the user has chosen.
-    pub(super) async fn deliberate(client: &Client) -> Result<PinNotice, CliError> {
-        Ok(PinNotice { is_deliberate: true, ..PinNotice::new(client).await? })
-    }
-
-    /// If the mode is newly pinned, prints the notice and returns the mode. A failed write can also
-    /// pin the mode.
+    /// Returns the mode if it is newly pinned, and prints the notice if it is raw. A failed write can
+    /// also pin the mode.
     pub(super) async fn check(&mut self, global: &Global, client: &Client) -> Option<KeyMode> {
         if !self.is_unpinned {
             return None;
         }
-        let mode = match client.cluster_state().await {
-            Ok(state) => state.key_mode?,
-            Err(error) => {
-                note(global, &format!("this command may have pinned the key mode: {error}"));
-                return None;
-            }
-        };
+        let state = client.cluster_state().await;
+        let state = state.inspect_err(|error| tracing::debug!(%error, "cannot fetch the key mode"));
+        let mode = state.ok()?.key_mode?;
 
         self.is_unpinned = false;
-        note(global, &format!("the key mode is now {mode}, so {}", consequence(mode)));
-        if !self.is_deliberate {
-            note(global, "to undo this, delete all keys and run `tinykv key-mode release`");
+        if mode == KeyMode::Raw {
+            note(global, &format!("the key mode is now raw, so {}", consequence(mode)));
         }
         Some(mode)
     }

@@ -44,7 +44,8 @@ enum Action {
         /// Name of the keyspace: up to 1024 letters, digits, - or _.
         name: String,
         /// Config entries, which clients can read. gc_management_type=keyspace_level gives the
-        /// keyspace its own GC safe point.
+        /// keyspace its own GC safe point. default_key_mode=raw makes commands and the JSON API use
+        /// raw keys by default.
         #[arg(value_name = "KEY=VALUE", value_parser = parse_assignment)]
         entries: Vec<(String, String)>,
         /// Keyspace ID, for keys that already exist under that ID [default: the next unused ID].

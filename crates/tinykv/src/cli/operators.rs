@@ -175,7 +175,7 @@ async fn request_body(
         Action::Split { region, keys, scope } => {
             let client = scope.connect(global).await?;
             let state = client.cluster_state().await?;
-            let has_key_mode = scope.raw || scope.txn || state.key_mode.is_some();
+            let has_key_mode = scope.named_mode().is_some() || state.key_mode.is_some();
             if state.api_mode == ApiMode::V1 && !has_key_mode {
                 let message = "cannot encode the split keys: the cluster has no key mode yet, because \
                      nothing has been written";

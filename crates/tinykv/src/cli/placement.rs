@@ -88,7 +88,7 @@ pub(super) fn run(global: &Global, args: PlacementArgs) -> Result<(), CliError> 
             None => Selection::All,
             Some(Action::List(keys)) => Selection::InEffect(codec.ranges(keys)?),
             Some(Action::Set { keys, rules }) => {
-                let mut notice = PinNotice::deliberate(&client).await?;
+                let mut notice = PinNotice::new(&client).await?;
                 let groups = set(&client, &codec, keys, rules).await?;
                 notice.check(global, &client).await;
                 warnings::show_matching_stores(global, &client, &groups[0]).await;

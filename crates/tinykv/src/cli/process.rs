@@ -38,7 +38,7 @@ use server::{
     logging,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use types::{Code, KeyMode, limits::DRAIN_TIMEOUT};
+use types::{Code, limits::DRAIN_TIMEOUT};
 
 use self::banner::Banner;
 use super::{CliError, Exit, config::warning_text, output, port_owner};
@@ -184,8 +184,7 @@ async fn serve(
     };
     boot::remember(launch, &server.ready());
 
-    let key_mode = server.storage().and_then(|storage| storage.key_mode());
-    announce(launch, server.ready(), key_mode, elapsed())?;
+    announce(launch, server.ready(), elapsed())?;
 
     match wait_for_stop(launch, &mut signals, server.stopped()).await {
         Ok(stopped) => {
@@ -208,7 +207,7 @@ async fn serve_with_faults(
         () = &mut orphaned => return Ok(StopSignal::Terminated),
         started = starting => started.map_err(|error| explain_start(launch, &error))?,
     };
-    announce(launch, cluster.ready().clone(), None, elapsed())?;
+    announce(launch, cluster.ready().clone(), elapsed())?;
 
     let stopped = tokio::select! {
         stopped = wait_for_stop(launch, &mut signals, cluster.failure()) => stopped,
@@ -328,12 +327,7 @@ fn mentions_address(message: &str, addr: &str) -> bool {
 
 /// Announces that the server is ready: writes the ready file, prints the addresses and the banner
 /// if enabled, and logs the event.
-fn announce(
-    launch: &Launch,
-    ready: Ready,
-    key_mode: Option<KeyMode>,
-    elapsed: Duration,
-) -> Result<(), CliError> {
+fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliError> {
     let config = &launch.loaded.config;
     let addresses = Addresses::new(config, &ready);
     let json = addresses.to_json();
@@ -353,8 +347,6 @@ fn announce(
             scheme: if config.security.ca_path.as_os_str().is_empty() { "http" } else { "https" },
             memory_limit: config.memory.limit.bytes(),
             memory_used: server::resident_bytes(),
-            api_mode: config.storage.api,
-            key_mode: key_mode.or(config.storage.key_mode),
             elapsed,
         };
         launch.print_message(&banner.to_string());

@@ -24,7 +24,7 @@ use super::{
     after_long_help = "Examples:\n  tinykv dev                              store data in ./tinykv-data\n  \
          tinykv dev --memory                     keep data in memory only\n  tinykv dev --stores \
          3                   run three stores, with three replicas per region\n  tinykv dev \
-         --config storage.api=v2      allow both raw and transactional data\n  tinykv dev \
+         --config storage.api=v2      allow keyspaces, and raw keys beside transactional ones\n  tinykv dev \
          --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 \
          --ready-file ready.json"
 )]

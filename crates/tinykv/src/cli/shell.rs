@@ -39,7 +39,7 @@ use super::{
     CliError, Exit, Format, Global,
     connection::run_on,
     data::{self, Op, ScopeArgs},
-    key_hints::unsupported_on_tikv,
+    key_hints::{Hints, unsupported_on_tikv},
     key_mode::PinNotice,
     output::{self, count, escape},
     regions::{region_json, region_text},
@@ -68,7 +68,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     let (client, mode, pin_notice) = run_on(&runtime, async {
         let client = args.scope.connect(global).await?;
         let mode = args.scope.mode(&client).await?;
-        let pin_notice = PinNotice::for_scope(&client, &args.scope).await?;
+        let pin_notice = PinNotice::new(&client).await?;
         Ok((client, mode, pin_notice))
     })?;
 
@@ -152,7 +152,7 @@ impl Repl {
     /// Reads and executes commands from the terminal until the user quits.
     fn run_interactive(&mut self) -> Result<(), CliError> {
         let endpoints = self.global.endpoints().join(",");
-        let mode = mode_name(self.mode);
+        let mode = self.mode.short_name();
         eprintln!(
             "connected to {endpoints} · cluster {} · mode {mode} · help: \\?",
             self.client.cluster_id()
@@ -173,7 +173,7 @@ impl Repl {
         loop {
             let prompt = match &self.txn {
                 Some(_) => "txn*> ".to_owned(),
-                None => format!("{}> ", mode_name(self.mode)),
+                None => format!("{}> ", self.mode.short_name()),
             };
             let line = match editor.readline(&prompt) {
                 Ok(line) => line,
@@ -350,6 +350,9 @@ impl Repl {
                 None => "nothing to commit".to_owned(),
             });
         }
+        if let Some(commit_ts) = commit_ts {
+            data::write_commit(&mut io::stdout().lock(), self.global.output, commit_ts)?;
+        }
         Ok(())
     }
 
@@ -375,12 +378,12 @@ impl Repl {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let format = self.global.output;
 
-        let Repl { client, scope, mode, txn, runtime, .. } = self;
+        let Repl { client, scope, mode, txns, txn, runtime, .. } = self;
         let result = match txn {
             Some(open) => run_on(runtime, async {
-                let result = data::txn::perform(op, &mut open.txn, format, &mut out).await;
+                let result = data::txn::perform(op, &mut open.txn, txns, format, &mut out).await;
                 open.has_writes |= op.is_write() && result.is_ok();
-                scope.hints(client, KeyMode::Txn).explain(op, result).await
+                Hints { client, mode: KeyMode::Txn, is_deliberate: true }.explain(op, result).await
             }),
             None => run_on(runtime, scope.autocommit(client, *mode, op, format, &mut out)),
         };
@@ -435,22 +438,19 @@ impl Repl {
     }
 }
 
-/// Returns the name of the key mode, as shown in the prompt.
-fn mode_name(mode: KeyMode) -> &'static str {
-    match mode {
-        KeyMode::Raw => "raw",
-        KeyMode::Txn => "txn",
-    }
-}
-
 /// Formats the summary line that follows a data command, including its latency.
 fn summary_line(op: &Op, pairs: usize, elapsed: Duration) -> String {
     let elapsed = output::duration(elapsed);
     match op {
-        Op::Get { .. } | Op::Ttl { .. } => format!("({elapsed})"),
-        Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } | Op::Cas { .. } => {
-            format!("ok ({elapsed})")
+        Op::Get { .. } | Op::Count { .. } | Op::Ttl { .. } | Op::Add { .. } => {
+            format!("({elapsed})")
         }
+        Op::Put { .. }
+        | Op::Delete { .. }
+        | Op::DeleteRange { .. }
+        | Op::Cas { .. }
+        | Op::WriteIfVersion { .. }
+        | Op::Expire { .. } => format!("ok ({elapsed})"),
         Op::Scan { .. } if reached_limit(op, pairs) => {
             format!(
                 "{} ({elapsed}); there may be more keys, use scan … limit N",
@@ -506,7 +506,7 @@ fn complete(line: &str) -> (usize, Vec<String>) {
         Some(("\\out", _)) => &["table", "json", "plain"],
         Some(("\\time", _)) => &["on", "off"],
         Some(("begin", _)) => &["optimistic", "pessimistic", "serializable"],
-        Some(("scan", _)) => &["limit", "prefix", "reverse", "keys"],
+        Some(("scan", _)) => &["limit", "prefix", "reverse", "keys", "versions"],
         Some(_) => &[],
     };
 
@@ -531,13 +531,14 @@ mod tests {
             limit: Some(3),
             direction: client::Direction::Forward,
             keys_only: false,
+            read: data::ReadArgs::default(),
         };
 
         assert_eq!(
             summary_line(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, elapsed),
             "ok (1.9 ms)"
         );
-        assert_eq!(summary_line(&Op::Get { key, bare: false }, 1, elapsed), "(1.9 ms)");
+        assert_eq!(summary_line(&Op::Ttl { key }, 1, elapsed), "(1.9 ms)");
         assert_eq!(summary_line(&scan, 1, elapsed), "1 key (1.9 ms)");
         assert_eq!(
             summary_line(&scan, 3, elapsed),

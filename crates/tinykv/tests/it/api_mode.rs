@@ -3,7 +3,7 @@
 
 use client::{CertificateFiles, Client, Security};
 use testkit::{block_on, patient};
-use types::{ApiMode, Code};
+use types::{ApiMode, Code, KeyMode};
 
 use crate::{
     addresses::{certificates, run, start},
@@ -36,6 +36,10 @@ fn role_prefixes_follow_adopted_api_mode() {
             let client =
                 Client::with_security([endpoint], patient::options(), security).await.unwrap();
             assert_eq!(client.cluster_state().await.unwrap().api_mode, ApiMode::V2);
+            assert_eq!(client.default_key_mode().await.unwrap(), KeyMode::Txn);
+            let changed = client.set_default_key_mode("DEFAULT", KeyMode::Raw).await;
+            assert_eq!(changed.unwrap_err().code(), Code::RoleMissing);
+
             client.raw().put("orders/1", "value").await.unwrap();
             assert_eq!(
                 client.raw().put("users/1", "value").await.unwrap_err().code(),

@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod conflicts;
+mod expiry;
 mod shell;
 
 use std::{path::Path, process::Command};
@@ -38,10 +39,8 @@ impl Fixture {
     /// Writes `count` transactional keys, starting with `k0000`.
     fn import_txn(&self, count: usize) {
         let rows: String = (0..count).map(|n| format!("k{n:04},{n}\n")).collect();
-        let result = self.run_with(
-            format!("key,value\n{rows}").as_bytes(),
-            &["import", "--txn", "--format", "csv"],
-        );
+        let result =
+            self.run_with(format!("key,value\n{rows}").as_bytes(), &["import", "--format", "csv"]);
         assert_eq!(result.code, Some(0), "{}", result.stderr);
     }
 
@@ -50,7 +49,7 @@ impl Fixture {
         CommandOutput {
             code: output.status.code(),
             stdout: output.stdout,
-            stderr: crate::key_mode::without_notice(&String::from_utf8(output.stderr).unwrap()),
+            stderr: String::from_utf8(output.stderr).unwrap(),
         }
     }
 
@@ -71,10 +70,8 @@ fn put_get_scan_and_delete_round_trip() {
     let fixture = Fixture::start(ApiMode::V1);
     assert_eq!(fixture.ok(&["put", "hello", "world"]), "");
     assert_eq!(fixture.ok(&["get", "hello"]), "world\n");
-    assert_eq!(
-        fixture.ok(&["get", "0x68656c6c6f", "-o", "json"]),
-        "{\"key\":\"hello\",\"value\":\"world\"}\n"
-    );
+    let json = fixture.ok(&["get", "0x68656c6c6f", "-o", "json"]);
+    assert!(json.starts_with(r#"{"key":"hello","value":"world","version":""#), "{json}");
 
     let every_byte: Vec<u8> = (0..=255).collect();
     assert_eq!(fixture.run_with(&every_byte, &["put", "\\x00\\xff", "-"]).code, Some(0));
@@ -94,8 +91,14 @@ fn put_get_scan_and_delete_round_trip() {
         "{}",
         missing.stderr
     );
+}
 
+#[test]
+fn column_family_implies_raw_keys() {
+    let fixture = Fixture::start(ApiMode::V1);
+    fixture.ok(&["-q", "put", "other", "1", "--cf", "default"]);
     fixture.ok(&["put", "hello", "elsewhere", "--cf", "write"]);
+    assert_eq!(fixture.ok(&["get", "hello", "--cf", "write"]), "elsewhere\n");
     assert_eq!(
         fixture.run(&["get", "hello"]).code,
         Some(5),
@@ -105,7 +108,12 @@ fn put_get_scan_and_delete_round_trip() {
 
 #[test]
 fn failed_cas_exits_with_code_6() {
-    let fixture = Fixture::start(ApiMode::V1);
+    for api in [ApiMode::V1, ApiMode::V1Ttl] {
+        check_cas(&Fixture::start(api));
+    }
+}
+
+fn check_cas(fixture: &Fixture) {
     fixture.ok(&["cas", "--absent", "k", "1"]);
     fixture.ok(&["cas", "k", "1", "2"]);
 
@@ -129,9 +137,9 @@ fn failed_cas_exits_with_code_6() {
 
 #[test]
 fn paged_scan_returns_all_keys() {
-    let fixture = Fixture::start(ApiMode::V2);
+    let fixture = Fixture::start(ApiMode::V1Ttl);
     let script: String = (0..2500).map(|i| format!("put k{i:04} {i}\n")).collect();
-    let result = fixture.run_with(script.as_bytes(), &["shell", "--raw"]);
+    let result = fixture.run_with(script.as_bytes(), &["shell"]);
     assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""));
     let forward = fixture.ok(&["scan", "-o", "plain"]);
     let expected: String = (0..2500).map(|i| format!("k{i:04}\t{i}\n")).collect();
@@ -144,7 +152,7 @@ fn paged_scan_returns_all_keys() {
 
 #[test]
 fn script_stops_at_first_error_unless_keep_going() {
-    let fixture = Fixture::start(ApiMode::V2);
+    let fixture = Fixture::start(ApiMode::V1Ttl);
     let script = b"# a comment\nput a '1 2'\nget nope\nget a\n";
     let result = fixture.run_with(script, &["shell"]);
     assert_eq!((result.code, &result.stdout[..]), (Some(5), &b""[..]));
@@ -296,10 +304,8 @@ fn shell_supports_transactions() {
     c	3
     ");
 
-    // The script pinned the cluster's key mode to transactional, so commands no longer need
-    // `--txn`.
     assert_eq!(fixture.ok(&["get", "c"]), "3\n");
-    assert_eq!(fixture.run(&["get", "c", "--cf", "write"]).code, Some(2));
+    assert_eq!(fixture.run(&["get", "c", "--txn", "--cf", "write"]).code, Some(2));
     fixture.ok(&["put", "d", "4"]);
     assert_eq!(fixture.ok(&["get", "d", "--txn"]), "4\n");
     fixture.ok(&["cas", "d", "4", "5"]);

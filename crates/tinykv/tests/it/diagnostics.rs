@@ -94,7 +94,7 @@ fn bundle_and_slow_log_have_no_keys_values_or_secrets() {
     let admin = |line: &str| run(&format!("{line} {}", flags("node")));
 
     // Make the canary a raw key, a transactional key, a value and a region boundary.
-    admin(&format!("put {CANARY} {CANARY}"));
+    admin(&format!("put --raw {CANARY} {CANARY}"));
     admin(&format!("put --txn {CANARY} {CANARY}"));
     let split_each_region = || {
         for line in admin("regions -o json").lines() {

@@ -72,7 +72,7 @@ fn removed_store_stops_alone_and_is_skipped_at_the_next_start() {
     };
 
     let (mut process, ready) = Running::start(TINYKV, dir.path(), &args);
-    ok(&ready, "put --txn a 1");
+    ok(&ready, "put a 1");
     let stores = ok(&ready, "stores -o plain");
     let first = stores.split_whitespace().next().unwrap();
     ok(&ready, &format!("stores remove {first}"));

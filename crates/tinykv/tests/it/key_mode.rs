@@ -15,13 +15,6 @@ use types::KeyMode;
 
 use crate::embedded::Patient;
 
-/// Removes the notice of a cluster's first write from a command's stderr.
-pub(crate) fn without_notice(stderr: &str) -> String {
-    let starts = ["note: the key mode is now", "note: to undo this"];
-    let lines = stderr.split_inclusive('\n');
-    lines.filter(|line| !starts.iter().any(|start| line.starts_with(start))).collect()
-}
-
 struct Fixture {
     cluster: Cluster,
     runtime: Runtime,
@@ -74,31 +67,43 @@ impl Fixture {
 }
 
 #[test]
-fn pinning_commands_print_one_notice() {
+fn only_a_pin_to_raw_keys_prints_a_notice() {
     let fixture = Fixture::start(Cluster::builder());
-    fixture.run("tinykv put a 1; tinykv backup backups; tinykv export > keys.jsonl");
-    for script in [
-        "tinykv set a 1",
-        "tinykv put --raw a 1",
-        "tinykv delete a",
-        "! tinykv cas a 1 2",
-        r"printf 'put a 1\nput b 2\n' | tinykv shell",
-        "tinykv import < keys.jsonl",
-        "tinykv restore backups",
+    fixture.run("tinykv put --raw a 1; tinykv backup backups; tinykv export > keys.jsonl");
+    for (script, mode) in [
+        ("tinykv set a 1", "transactional"),
+        ("tinykv delete a", "transactional"),
+        (r"printf 'put a 1\nput b 2\n' | tinykv shell", "transactional"),
+        ("tinykv import < keys.jsonl", "transactional"),
+        ("tinykv put --raw a 1", "raw"),
+        ("! tinykv cas --raw a 1 2", "raw"),
+        (r"printf '\\raw\nput a 1\nput b 2\n' | tinykv shell", "raw"),
+        ("tinykv import --raw < keys.jsonl", "raw"),
+        ("tinykv restore backups", "raw"),
     ] {
         fixture.clear();
         let text = fixture.run(script);
-        assert_eq!(text.matches("the key mode is now raw").count(), 1, "{script}: {text}");
-        assert_eq!(text.contains("to undo this"), !script.contains("--raw"), "{script}: {text}");
-        assert_eq!(fixture.run("tinykv put c 3"), "");
+        assert_eq!(
+            text.matches("the key mode is").count(),
+            usize::from(mode == "raw"),
+            "{script}: {text}"
+        );
+        assert_eq!(fixture.run("tinykv put c 3; tinykv key-mode -o plain"), format!("{mode}\n"));
     }
+}
+
+#[test]
+fn raw_region_boundary_makes_raw_keys_the_default() {
+    let fixture = Fixture::start(Cluster::builder());
+    fixture.runtime.block_on(fixture.cluster.patient_faults().split(Key::raw("g"))).unwrap();
+    assert_eq!(fixture.run("tinykv put a 1; tinykv get --raw a"), "1\n");
 }
 
 #[test]
 fn release_switches_modes_across_boundaries_and_restarts() {
     let fixture = Fixture::start(Cluster::builder().stores(3).schedulers(3));
     let Fixture { cluster, runtime, .. } = &fixture;
-    fixture.run("tinykv put a 1; tinykv put --cf lock z 1; tinykv delete a");
+    fixture.run("tinykv put --raw a 1; tinykv put --cf lock z 1; tinykv delete a");
     runtime.block_on(cluster.patient_faults().split(Key::raw("g"))).unwrap();
     runtime.block_on(cluster.patient_faults().split(Key::raw("p"))).unwrap();
     fixture.expect("! tinykv put --txn a 1", "tinykv key-mode release");
@@ -120,7 +125,10 @@ fn release_switches_modes_across_boundaries_and_restarts() {
     fixture.expect("! tinykv key-mode release", "holds transactional keys");
 
     fixture.clear();
-    assert_eq!(fixture.run("tinykv -q put a 1; tinykv count; tinykv count --cf write"), "1\n0\n");
+    assert_eq!(
+        fixture.run("tinykv -q put --raw a 1; tinykv count; tinykv count --cf write"),
+        "1\n0\n"
+    );
 }
 
 #[test]
@@ -163,11 +171,11 @@ fn setting_pins_the_mode_in_advance() {
 fn json_api_follows_a_release() {
     let fixture =
         Fixture::start(Cluster::builder().configure(|config| config.http.data_api = true));
-    fixture.run("tinykv put a raw");
+    fixture.run("tinykv put --raw a raw");
     assert_eq!(fixture.http("GET /api/v1/kv/a", "").body, "raw");
 
     fixture.clear();
-    fixture.run("tinykv put --txn a txn");
+    fixture.run("tinykv put a txn");
     assert_eq!(fixture.http("GET /api/v1/kv/a", "").body, "txn");
 }
 
@@ -179,7 +187,7 @@ fn bench_removes_only_its_own_keys_and_pin() {
     };
     fixture.expect(&bench("tpcb"), "released the key mode");
 
-    fixture.run("tinykv delete a");
+    fixture.run("tinykv delete --raw a");
     fixture.run(&bench("ycsb-a"));
     assert_eq!(fixture.run("tinykv count; tinykv key-mode -o plain"), "0\nraw\n");
 
@@ -210,7 +218,7 @@ fn interrupted_bench_cleans_up() {
 #[test]
 fn missed_read_names_the_api_that_has_the_key() {
     let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
-    assert_eq!(fixture.run("tinykv put --txn a 1; tinykv put b 2"), "");
+    assert_eq!(fixture.run("tinykv put a 1; tinykv put --raw b 2"), "");
     fixture.runtime.block_on(async {
         use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
         let address = &fixture.cluster.endpoints()[0];
@@ -231,68 +239,92 @@ fn missed_read_names_the_api_that_has_the_key() {
 }
 
 #[test]
-fn command_without_a_kind_fails_rather_than_miss_a_transactional_key() {
+fn keyspace_defaults_to_transactional_keys_until_it_is_changed() {
     let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
-    fixture.run("tinykv put --txn a/1 txn; tinykv put a/2 raw; tinykv export --raw raw.jsonl");
-    for command in [
-        "tinykv get a/1",
-        "tinykv put a/1 raw",
-        "tinykv cas --absent a/1 raw",
-        "tinykv delete a/1",
-        "tinykv get --prefix a/",
-        "tinykv scan --limit 1",
-        "tinykv count",
-        "tinykv export raw.jsonl",
-        "tinykv import raw.jsonl",
-        "tinykv delete --prefix a/ --yes",
-        "tinykv delete-range a b --yes",
-        "tinykv watch a/ --once",
-        "echo scan | tinykv shell",
-        r"printf 'begin\nput b 1\ncommit\nget b\n' | tinykv shell",
-    ] {
-        let text = fixture.run(&format!("{command} || echo exit $?"));
-        assert!(text.starts_with("error[TK4101]"), "{command}: {text}");
-        assert!(text.contains("use --txn or --raw") && text.ends_with("exit 7\n"), "{text}");
-    }
+    fixture.run("tinykv keyspaces create shop");
+    for name in ["DEFAULT", "shop"] {
+        let run = |command: &str| fixture.run(&format!("tinykv {command} --keyspace {name}"));
+        let set_default =
+            |value| format!("tinykv keyspaces update {name} default_key_mode={value}");
 
-    for (script, output) in [
-        ("wc -l < raw.jsonl", "1\n"),
-        ("tinykv scan --raw -o plain", "a/2\traw\n"),
-        ("tinykv scan --txn -o plain", "a/1\ttxn\nb\t1\n"),
-        ("tinykv count --prefix a/2", "1\n"),
-        (r"printf '%s\n' '\raw' 'scan keys' | tinykv shell -o plain", "a/2\n"),
-        ("tinykv put a/1 cached --ttl 1h; tinykv get a/1", "cached\n"),
-    ] {
-        assert_eq!(fixture.run(script), output, "{script}");
+        assert_eq!(run("put a 1 --ttl 1h"), "");
+        fixture.run(&set_default("raw"));
+        run("put b 2");
+        fixture.expect(&format!("! {}", set_default("both")), "expected txn or raw");
+        // An upgraded keyspace has no entry.
+        fixture.run(&set_default(""));
+        run("put c 3");
+        fixture.run(&set_default("txn"));
+        run("put d 4");
+
+        assert_eq!(run("scan --keys-only -o plain --txn"), "a\nd\n");
+        assert_eq!(run("scan --keys-only -o plain --raw"), "b\nc\n");
     }
 }
 
 #[test]
-fn watch_without_a_kind_fails_once_it_misses_a_transactional_key() {
+fn command_without_a_kind_fails_rather_than_miss_a_key_of_the_other_kind() {
+    for (default, other) in [("txn", "raw"), ("raw", "txn")] {
+        let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
+        fixture.run(&format!(
+            "tinykv keyspaces update DEFAULT default_key_mode={default}; tinykv put --{other} a/1 other; \
+             tinykv put a/2 own; tinykv export --{default} own.jsonl"
+        ));
+        for command in [
+            "tinykv get a/1",
+            "tinykv ttl a/1",
+            "tinykv put a/1 own",
+            "tinykv cas --absent a/1 own",
+            "tinykv add a/1",
+            "tinykv expire a/1 1h",
+            "tinykv delete a/1",
+            "tinykv get --prefix a/",
+            "tinykv scan --limit 1",
+            "tinykv count",
+            "tinykv export own.jsonl",
+            "tinykv delete --prefix a/ --yes",
+            "tinykv delete-range a b --yes",
+            "tinykv watch a/ --once",
+            "echo scan | tinykv shell",
+        ] {
+            let text = fixture.run(&format!("{command} || echo exit $?"));
+            assert!(text.starts_with("error[TK4101]"), "{default}: {command}: {text}");
+            assert!(text.contains("use --txn or --raw") && text.ends_with("exit 7\n"), "{text}");
+        }
+
+        let shell_scan = format!(r"printf '%s\n' '\{default}' 'scan keys' | tinykv shell -o plain");
+        for (script, output) in [
+            ("wc -l < own.jsonl", "1\n"),
+            (&format!("tinykv scan --{default} -o plain"), "a/2\town\n"),
+            (&format!("tinykv scan --{other} -o plain"), "a/1\tother\n"),
+            ("tinykv count --prefix a/2", "1\n"),
+            (&shell_scan, "a/2\n"),
+        ] {
+            assert_eq!(fixture.run(script), output, "{script}");
+        }
+
+        // A TTL implies a raw key only where raw keys are the default.
+        let text = fixture.run("tinykv put a/1 cached --ttl 1h && tinykv get a/1 || true");
+        assert!(text.contains(if default == "raw" { "cached" } else { "TK4101" }), "{text}");
+    }
+}
+
+#[test]
+fn watch_without_a_kind_fails_once_it_misses_a_key() {
     let fixture = Fixture::start(Cluster::builder().api(ApiMode::V2));
-    let script = "tinykv watch a/ 2>&1 | { read started; tinykv put --txn a/1 1; cat; }";
-    fixture.expect(script, "would miss the transactional key a/1");
+    let script = "tinykv watch a/ 2>&1 | { read started; tinykv put --raw a/1 1; cat; }";
+    fixture.expect(script, "would miss the raw key a/1");
 }
 
 #[test]
 fn first_mistakes_get_a_command_that_works() {
-    use testkit::command::Running;
-
-    use crate::processes::{EPHEMERAL_PORTS, TINYKV};
-
     let fixture = Fixture::start(Cluster::builder());
-    fixture.run("tinykv put --txn a 1");
+    fixture.expect("! tinykv put a 1 --ttl 1h --raw", "use transactional keys");
+    fixture.clear();
+    fixture.run("tinykv put a 1 --ttl 1h");
     fixture.expect("! tinykv keys", "'scan'");
     assert!(!fixture.run("! tinykv cert keys").contains("'scan'"));
     fixture.expect("! tinykv export --raw", "TK4101");
-
-    let advice = "dev --data tinykv-v2 --config storage.api=v2";
-    fixture.expect("! tinykv put b 2 --ttl 1h", advice);
-    fixture.expect("! tinykv put b 2 --ttl 1h --raw", advice);
-
-    let args: Vec<_> = advice.split(' ').chain(EPHEMERAL_PORTS).collect();
-    let (_server, ready) = Running::start(TINYKV, fixture.dir.path(), &args);
-    fixture.run(&format!("tinykv put b 2 --ttl 1h -e {}", ready["scheduler"]));
 }
 
 #[test]

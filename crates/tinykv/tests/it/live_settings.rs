@@ -59,7 +59,7 @@ fn log_and_gc_settings_take_effect_and_survive_a_restart() {
     let wait_for_log = |text| eventually_blocking(text, read_log, |log| log.contains(text));
 
     let (process, endpoint) = start();
-    expect(&endpoint, "put --txn a 1", "");
+    expect(&endpoint, "put a 1", "");
     assert!(!read_log().contains("INFO"));
 
     let set = "config set log.level info log.slow-threshold=1ns gc.life-time=1s \
@@ -68,7 +68,7 @@ fn log_and_gc_settings_take_effect_and_survive_a_restart() {
     wait_for_log("cluster setting changed");
     wait_for_log("MVCC GC finished");
     let write = || {
-        expect(&endpoint, "put --txn a 2", "");
+        expect(&endpoint, "put a 2", "");
         read_log()
     };
     eventually_blocking("a request is slow", write, |log| log.contains("slow request"));

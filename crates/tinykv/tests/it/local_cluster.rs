@@ -7,7 +7,10 @@ use std::{
     path::Path,
 };
 
-use proto::{kvrpcpb::RawPutRequest, tinykvpb::tiny_kv_client::TinyKvClient};
+use proto::{
+    kvrpcpb::{RawGetRequest, RawPutRequest},
+    tinykvpb::tiny_kv_client::TinyKvClient,
+};
 use testkit::{
     address::unused_address,
     command::{Running, command, output},
@@ -180,6 +183,13 @@ fn put_reaches_a_bare_course_server_but_status_does_not_start_it() {
     }
 
     let (code, _, stderr) = run(&["put", "a", "1"]);
-    assert_eq!(code, 0, "{stderr}");
+    assert_eq!((code, stderr.as_str()), (0, ""));
     assert_eq!(run(&["get", "a"]).1, "1\n");
+
+    // The course's raw service shares its keys with the command line.
+    let found = testkit::block_on(async {
+        let mut client = TinyKvClient::new(wire::dial_lazy(&host.store));
+        client.raw_get(RawGetRequest { key: "a".into(), ..Default::default() }).await
+    });
+    assert_eq!(found.unwrap().into_inner().value, "1");
 }

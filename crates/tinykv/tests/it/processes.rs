@@ -127,13 +127,13 @@ fn dev_schedulers_transfer_leadership_and_survive_restart() {
             leader.map(|leader| leader["id"].as_u64().unwrap())
         };
 
-        run("put key value --txn");
+        run("put key value");
         let before = leader();
         run("scheduler transfer");
         eventually_blocking("the leader has changed", leader, |now| {
             now.is_some() && *now != before
         });
-        assert!(run("get key --txn").contains("value"));
+        assert!(run("get key").contains("value"));
         process.signal(Signal::TERM);
         assert_eq!(process.exit_code(), 0);
     }

@@ -263,7 +263,7 @@ fn scrape(dir: &Path) -> [String; 2] {
     let addresses = [&ready["scheduler"], &ready["status"][0]].map(|port| port.as_str().unwrap());
     // Write a key first, because a scrape includes a metric's labels only after the metric has a
     // sample.
-    run(&[&["put", "key", "value", "--txn", "-e", addresses[0]], &tls[..]].concat());
+    run(&[&["put", "key", "value", "-e", addresses[0]], &tls[..]].concat());
 
     let [ca, cert, key] = files.map(|file| dir.join(file));
     let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();

@@ -76,7 +76,7 @@ fn exercise(filter: [&str; 2]) -> Vec<String> {
     let pairs = String::from_iter((0..KEYS).map(|key| format!("k{key},{}\n", value())));
     fs::write(dir.join("pairs.csv"), format!("key,value\n{pairs}")).unwrap();
     let (node, endpoint) = start();
-    let (code, text) = run(dir, &format!("import --txn pairs.csv -e {endpoint}"));
+    let (code, text) = run(dir, &format!("import pairs.csv -e {endpoint}"));
     assert_eq!(code, 0, "{filter:?}: {text}");
     node.stop();
 
@@ -87,7 +87,7 @@ fn exercise(filter: [&str; 2]) -> Vec<String> {
     };
     let (code, _, error) = run_filtered("backup copy --timeout 60s");
     assert_eq!(code, 0, "{filter:?}: {error}");
-    let count = run(dir, &format!("scan --txn --count -e {endpoint}")).1;
+    let count = run(dir, &format!("scan --count -e {endpoint}")).1;
     assert_eq!(count.trim(), KEYS.to_string(), "{filter:?}");
 
     let (_, report, _) = run_filtered("doctor");

@@ -2,12 +2,12 @@
 
 use std::io::Write;
 
-use client::{RawClient, TimeToLive};
+use client::{Pair, RawClient};
 use types::Code;
 
 use super::{
-    op::{Op, scan_options},
-    print::{not_found, print_scan, report_swap, write_ttl, write_value},
+    op::{Op, ReadArgs, scan_options},
+    print::{Fields, not_found, print_scan, report_swap, report_ttl, write_count, write_value},
 };
 use crate::cli::{CliError, Format};
 
@@ -19,20 +19,31 @@ pub(super) async fn perform(
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
+    if op.read_ts().is_some() {
+        return Err(txn_only("read a raw key at a timestamp"));
+    }
+
     match op.clone() {
-        Op::Get { key, bare } => {
-            let value = raw.get(key.clone()).await?.ok_or_else(|| not_found(&key))?;
-            write_value(out, format, &key, &value, bare)?;
-            Ok(1)
+        Op::Get { read: ReadArgs { versions: true, .. }, .. }
+        | Op::Scan { read: ReadArgs { versions: true, .. }, .. }
+        | Op::WriteIfVersion { .. } => return Err(txn_only("use the version of a raw key")),
+        Op::Add { .. } => return Err(txn_only("add to a raw key")),
+        Op::Expire { .. } => return Err(txn_only("change only the TTL of a raw key")),
+
+        Op::Get { key, bare, .. } => {
+            let value = raw.get(&key).await?.ok_or_else(|| not_found(&key))?;
+            write_value(out, format, Pair { key, value }.into(), bare, false)?;
         }
-        Op::Put { key, value, ttl } => {
-            raw.put_with_ttl(key, value, ttl).await?;
-            Ok(1)
+        Op::Scan { range, limit, direction, keys_only, .. } => {
+            let scanner = raw.scanner(scan_options(range, limit, direction, keys_only));
+            let fields = Fields { value: !keys_only, version: false };
+            return print_scan(scanner, fields, format, out).await;
         }
-        Op::Delete { key } => {
-            raw.delete(key).await?;
-            Ok(1)
-        }
+        Op::Count { range, .. } => write_count(out, format, raw.count(range).await?)?,
+        Op::Ttl { key } => report_ttl(out, format, &key, raw.ttl(&key).await?)?,
+
+        Op::Put { key, value, ttl } => raw.put_with_ttl(key, value, ttl).await?,
+        Op::Delete { key } => raw.delete(key).await?,
         Op::DeleteRange { range } => {
             raw.delete_range(range).await.map_err(|error| match error.code() {
                 // Every region rejects the request for these reasons.
@@ -42,25 +53,19 @@ pub(super) async fn perform(
                 | Code::InvalidRequest => error.into(),
                 _ => CliError::from(error).at("the range may be partly deleted"),
             })?;
-            Ok(1)
-        }
-        Op::Ttl { key } => {
-            let seconds = match raw.ttl(key.clone()).await? {
-                TimeToLive::NotFound => return Err(not_found(&key)),
-                TimeToLive::Forever => None,
-                TimeToLive::Seconds(seconds) => Some(seconds),
-            };
-            write_ttl(out, format, &key, seconds)?;
-            Ok(1)
         }
         Op::Cas { key, expected, new, ttl } => {
-            let (swapped, previous) =
-                raw.compare_and_swap(key.clone(), expected, Some(new), ttl).await?;
-            report_swap(out, format, &key, swapped, previous.as_deref())
-        }
-        Op::Scan { range, limit, direction, keys_only } => {
-            let scanner = raw.scanner(scan_options(range, limit, direction, keys_only));
-            print_scan(scanner, keys_only, format, out).await
+            let (swapped, previous) = raw.compare_and_swap(&key, expected, Some(new), ttl).await?;
+            report_swap(out, format, &key, swapped, previous.as_deref(), None)?;
         }
     }
+    Ok(1)
+}
+
+fn txn_only(action: &str) -> CliError {
+    CliError::new(Code::Unsupported, format!("cannot {action}"))
+        .with_cause("This command works only on transactional keys.")
+        .with_remedy(
+            "pass --txn, or type \\txn in the shell, unless the cluster holds only raw keys",
+        )
 }

@@ -16,14 +16,13 @@ use crate::cli::{
 /// Options that select the data a command operates on: column family, key mode and keyspace.
 #[derive(Clone, Debug, Default, Args)]
 pub(in crate::cli) struct ScopeArgs {
-    /// Column family of raw keys: default, lock or write.
-    #[arg(long, value_name = "CF", default_value = "default", value_parser = parse_cf, help_heading = "Data")]
-    pub cf: Cf,
-    /// Use raw keys. In API mode v2, a command without --raw or --txn uses them too, but fails if it
-    /// would miss transactional keys.
+    /// Column family: default, lock or write. Implies --raw.
+    #[arg(long, value_name = "CF", value_parser = parse_cf, help_heading = "Data")]
+    pub cf: Option<Cf>,
+    /// Use raw keys, as TiKV's raw clients do.
     #[arg(long, conflicts_with = "txn", help_heading = "Data")]
     pub raw: bool,
-    /// Use transactional keys.
+    /// Use transactional keys, also where the cluster or the keyspace defaults to raw keys.
     #[arg(long, help_heading = "Data")]
     pub txn: bool,
     /// Keyspace to use (API mode v2 only) [default: DEFAULT].
@@ -32,9 +31,17 @@ pub(in crate::cli) struct ScopeArgs {
 }
 
 impl ScopeArgs {
-    /// Returns whether the user has chosen a key mode. Only raw keys have other column families.
-    pub(in crate::cli) fn has_mode(&self) -> bool {
-        self.raw || self.txn || self.cf != Cf::Default
+    /// Returns the kind of key that the user has chosen, if any.
+    pub(in crate::cli) fn named_mode(&self) -> Option<KeyMode> {
+        if self.txn {
+            Some(KeyMode::Txn)
+        } else {
+            (self.raw || self.cf.is_some()).then_some(KeyMode::Raw)
+        }
+    }
+
+    pub(in crate::cli) fn cf(&self) -> Cf {
+        self.cf.unwrap_or(Cf::Default)
     }
 
     /// Executes `op` outside a transaction. Returns the same number as [`raw::perform`].
@@ -49,14 +56,14 @@ impl ScopeArgs {
         let hints = self.hints(client, mode);
         hints.check_op(op).await?;
         let result = match mode {
-            KeyMode::Raw => raw::perform(op, &client.raw().with_cf(self.cf), format, out).await,
+            KeyMode::Raw => raw::perform(op, &client.raw().with_cf(self.cf()), format, out).await,
             KeyMode::Txn => txn::perform_autocommit(op, &client.txn(), format, out).await,
         };
         hints.explain(op, result).await
     }
 
     pub(in crate::cli) fn hints<'a>(&self, client: &'a Client, mode: KeyMode) -> Hints<'a> {
-        Hints { client, mode, is_deliberate: self.has_mode() }
+        Hints { client, mode, is_deliberate: self.named_mode().is_some() }
     }
 
     /// Connects to the cluster and selects the keyspace.
@@ -65,13 +72,11 @@ impl ScopeArgs {
         connect_to_keyspace(global, self.keyspace.as_deref()).await
     }
 
-    /// Returns the key mode to use. `--raw` or `--txn` takes precedence over the cluster's key
-    /// mode. If a tinykv cluster has no key mode, the default is raw.
+    /// Returns the kind of key that the user has chosen, or else the cluster's default.
     pub(in crate::cli) async fn mode(&self, client: &Client) -> Result<KeyMode, CliError> {
-        let mode = match (self.raw, self.txn) {
-            (true, _) => KeyMode::Raw,
-            (false, true) => KeyMode::Txn,
-            (false, false) if client.is_tikv() => {
+        let mode = match self.named_mode() {
+            // A wrong guess corrupts TiKV, so --cf does not count as a choice there.
+            _ if client.is_tikv() && !self.raw && !self.txn => {
                 return Err(CliError::new(Code::Unsupported, "the cluster's key mode is unknown")
                     .with_cause(
                         "The cluster is TiKV, which does not record its kind of key. A command of \
@@ -79,7 +84,8 @@ impl ScopeArgs {
                     )
                     .with_remedy("pass --raw or --txn, whichever the cluster's applications use"));
             }
-            (false, false) => client.cluster_state().await?.key_mode.unwrap_or(KeyMode::Raw),
+            Some(mode) => mode,
+            None => client.default_key_mode().await?,
         };
         self.check_cf(client, mode)?;
         Ok(mode)
@@ -87,7 +93,7 @@ impl ScopeArgs {
 
     /// Rejects a column family that keys of the kind `mode` cannot use.
     pub(in crate::cli) fn check_cf(&self, client: &Client, mode: KeyMode) -> Result<(), CliError> {
-        if self.cf == Cf::Default {
+        if self.cf() == Cf::Default {
             return Ok(());
         }
         if client.is_tikv() {
@@ -96,7 +102,7 @@ impl ScopeArgs {
         if mode == KeyMode::Txn {
             return Err(CliError::usage("cannot use --cf with transactional keys")
                 .with_cause("Only raw keys have column families.")
-                .with_remedy("omit --cf, or pass --raw"));
+                .with_remedy("omit --cf, or use raw keys"));
         }
         Ok(())
     }

@@ -1,122 +1,203 @@
 //! Executes data commands with the transactional API, either in an open transaction or with
 //! autocommit.
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
-use client::{Direction, Error, Kind, Transaction, TxnClient};
-use types::{Bytes, Code, KeyRange, key::successor, limits};
+use client::{Direction, Error, Kind, Pair, Transaction, TxnClient, VersionedPair};
+use types::{Bytes, KeyRange, TimeStamp, key::successor, limits};
 
 use super::{
     op::{Op, scan_options},
-    print::{not_found, print_scan, report_swap, write_value},
+    print::{
+        Fields, not_found, print_scan, report_swap, report_ttl, report_version_swap, write_commit,
+        write_count, write_value,
+    },
 };
 use crate::cli::{CliError, Format, output::count};
 
-/// Executes a data command in `txn` and prints its result. Returns the number of keys read or
-/// written.
-///
-/// # Errors
-/// Returns an error if the transaction fails. Returns `Unsupported` for TTL commands, because they
-/// work only on raw keys.
+/// Executes a data command in `txn`, which `txns` has begun, and prints its result. Returns the
+/// number of keys that a scan has printed or a range deletion has deleted, and otherwise 1.
 pub(in crate::cli) async fn perform(
     op: &Op,
     txn: &mut Transaction,
+    txns: &TxnClient,
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
+    if op.read_ts().is_some() {
+        return Err(CliError::usage("cannot read at another timestamp in a transaction")
+            .with_cause("A transaction reads the data as of its start.")
+            .with_remedy("omit at, or end the transaction with commit or rollback first"));
+    }
+
     match op.clone() {
-        Op::Get { key, bare } => {
-            let value = txn.get(key.clone()).await?.ok_or_else(|| not_found(&key))?;
-            write_value(out, format, &key, &value, bare)?;
-            Ok(1)
+        Op::Get { key, bare, read } => {
+            // The commit validates a version once it was read, so read it only to print it.
+            let pair = if read.versions || format == Format::Json {
+                txn.get_versioned(&key).await?
+            } else {
+                txn.get(&key).await?.map(|value| Pair { key: key.clone(), value }.into())
+            };
+            write_value(out, format, pair.ok_or_else(|| not_found(&key))?, bare, read.versions)?;
         }
-        Op::Put { key, value, ttl: None } => {
-            txn.put(key, value).await?;
-            Ok(1)
-        }
-        Op::Delete { key } => {
-            txn.delete(key).await?;
-            Ok(1)
-        }
-        Op::DeleteRange { range } => Ok(txn.delete_range(range).await?),
-        Op::Scan { range, limit, direction, keys_only } => {
+        Op::Scan { range, limit, direction, keys_only, read } => {
             let scanner = txn.scanner(scan_options(range, limit, direction, keys_only));
-            print_scan(scanner, keys_only, format, out).await
+            let fields = Fields { value: !keys_only, version: read.versions };
+            return print_scan(scanner, fields, format, out).await;
         }
-        Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. } => {
-            Err(raw_only("transactional keys do not support a TTL"))
+        Op::Count { range, .. } => write_count(out, format, txn.count(range).await?)?,
+        Op::Ttl { key } => report_ttl(out, format, &key, txn.ttl(&key).await?)?,
+
+        Op::Put { key, value, ttl } => put(txn, &key, &value, ttl).await?,
+        Op::Delete { key } => txn.delete(key).await?,
+        Op::DeleteRange { range } => return Ok(txn.delete_range(range).await?),
+        Op::Expire { key, ttl } => {
+            if !txn.set_ttl(&key, ttl).await? {
+                return Err(not_found(&key));
+            }
         }
-        Op::Cas { key, expected, new, ttl: None } => {
+        Op::Add { key, delta, ttl } => {
+            let sum = match ttl {
+                Some(ttl) => txn.add_with_ttl(&key, delta, ttl).await?,
+                None => txn.add(&key, delta).await?,
+            };
+            write_value(out, format, counter(key, sum, TimeStamp::ZERO), false, false)?;
+        }
+        Op::Cas { key, expected, new, ttl } => {
             // A pessimistic transaction must compare the latest value, not that of its snapshot.
-            let previous = txn.get_for_update(key.clone()).await?;
-            let previous = swap(txn, &key, previous, &expected, &new).await?;
-            report_swap(out, format, &key, previous == expected, previous.as_deref())
+            let previous = txn.get_for_update(&key).await?;
+            let swapped = previous == expected;
+            write_if(txn, swapped, &key, Some(&new), ttl).await?;
+            report_swap(out, format, &key, swapped, previous.as_deref(), None)?;
+        }
+        Op::WriteIfVersion { key, version, new, ttl } => {
+            txns.check_not_future(version).await?;
+            let swapped = txn.get_versioned(&key).await?.is_some_and(|it| it.version == version);
+            write_if(txn, swapped, &key, new.as_ref(), ttl).await?;
+            report_version_swap(out, format, &key, swapped, None)?;
         }
     }
+    Ok(1)
 }
 
-/// Executes a data command in a new transaction. A write is repeated after each conflict, until
-/// the client's timeout.
-///
-/// # Errors
-/// Returns an error if [`perform`] or the commit fails.
+/// Like [`perform`], but outside a transaction. A write is repeated after each conflict, until the
+/// client's timeout.
 pub(super) async fn perform_autocommit(
     op: &Op,
     txns: &TxnClient,
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
-    let result = async {
-        match op {
-            Op::Put { key, value, ttl: None } => {
-                txns.transaction(async |txn| txn.put(key.clone(), value.clone()).await).await?;
-                Ok(1)
-            }
-            Op::Delete { key } => {
-                txns.transaction(async |txn| txn.delete(key.clone()).await).await?;
-                Ok(1)
-            }
-            Op::Cas { key, expected, new, ttl: None } => {
-                let previous = txns
-                    .transaction(async |txn| {
-                        let previous = txn.get(key.clone()).await?;
-                        swap(txn, key, previous, expected, new).await
-                    })
-                    .await?;
-                report_swap(out, format, key, previous == *expected, previous.as_deref())
-            }
-            Op::DeleteRange { range } => {
-                let mut deleted = 0;
-                match delete_range(txns, range.clone(), &mut deleted).await {
-                    Ok(()) => Ok(deleted),
-                    Err(error) if deleted == 0 => Err(error.into()),
-                    Err(error) => Err(CliError::from(error)
-                        .at(&format!("stopped after deleting {}", count(deleted, "key")))),
-                }
-            }
-            // The remaining commands write nothing, and a snapshot needs no validation.
-            _ => perform(op, &mut txns.begin_optimistic().await?, format, out).await,
-        }
-    }
-    .await;
+    let result = autocommit(op, txns, format, out).await;
     txns.idle().await;
     result
 }
 
-/// Sets `key` to `new` if its `previous` value is the expected one. Returns `previous`.
-async fn swap(
+async fn autocommit(
+    op: &Op,
+    txns: &TxnClient,
+    format: Format,
+    out: &mut impl Write,
+) -> Result<usize, CliError> {
+    let snapshot = async || {
+        let ts = match op.read_ts() {
+            Some(ts) => txns.check_not_future(ts).await.map(|()| ts),
+            None => txns.timestamp().await,
+        };
+        ts.map(|ts| txns.snapshot(ts))
+    };
+
+    match op.clone() {
+        Op::Get { key, bare, read } => {
+            let pair = snapshot().await?.get_versioned(&key).await?;
+            write_value(out, format, pair.ok_or_else(|| not_found(&key))?, bare, read.versions)?;
+        }
+        Op::Scan { range, limit, direction, keys_only, read } => {
+            let scanner =
+                snapshot().await?.scanner(scan_options(range, limit, direction, keys_only));
+            let fields = Fields { value: !keys_only, version: read.versions };
+            return print_scan(scanner, fields, format, out).await;
+        }
+        Op::Count { range, .. } => write_count(out, format, snapshot().await?.count(range).await?)?,
+        Op::Ttl { key } => report_ttl(out, format, &key, txns.ttl(&key).await?)?,
+
+        Op::Put { key, value, ttl } => {
+            let commit_ts = match ttl {
+                Some(ttl) => txns.put_with_ttl(key, value, ttl).await?,
+                None => txns.put(key, value).await?,
+            };
+            write_commit(out, format, commit_ts)?;
+        }
+        Op::Delete { key } => write_commit(out, format, txns.delete(key).await?)?,
+        Op::DeleteRange { range } => {
+            let mut deleted = 0;
+            return match delete_range(txns, range, &mut deleted).await {
+                Ok(()) => Ok(deleted),
+                Err(error) if deleted == 0 => Err(error.into()),
+                Err(error) => Err(CliError::from(error)
+                    .at(&format!("stopped after deleting {}", count(deleted, "key")))),
+            };
+        }
+        Op::Expire { key, ttl } => {
+            let commit_ts = txns.set_ttl(&key, ttl).await?.ok_or_else(|| not_found(&key))?;
+            write_commit(out, format, commit_ts)?;
+        }
+        Op::Add { key, delta, ttl } => {
+            let sum = match ttl {
+                Some(ttl) => txns.add_with_ttl(&key, delta, ttl).await?,
+                None => txns.add(&key, delta).await?,
+            };
+            write_value(out, format, counter(key, sum.value, sum.version), false, false)?;
+        }
+        Op::Cas { key, expected, new, ttl } => {
+            let swap = async |txn: &mut Transaction| {
+                let previous = txn.get(&key).await?;
+                write_if(txn, previous == expected, &key, Some(&new), ttl).await?;
+                Ok(previous)
+            };
+            let (previous, commit_ts) = txns.transaction_with_ts(swap).await?;
+            report_swap(out, format, &key, previous == expected, previous.as_deref(), commit_ts)?;
+        }
+        Op::WriteIfVersion { key, version, new, ttl } => {
+            let commit_ts = txns.put_if_version(&key, Some(version), new.as_deref(), ttl).await?;
+            report_version_swap(out, format, &key, commit_ts.is_some(), commit_ts)?;
+        }
+    }
+    Ok(1)
+}
+
+fn counter(key: Bytes, sum: i64, version: TimeStamp) -> VersionedPair {
+    VersionedPair { key, value: sum.to_string().into(), version, deadline: None }
+}
+
+async fn put(
     txn: &mut Transaction,
     key: &Bytes,
-    previous: Option<Bytes>,
-    expected: &Option<Bytes>,
-    new: &Bytes,
-) -> Result<Option<Bytes>, Error> {
-    if previous == *expected {
-        txn.put(key.clone(), new.clone()).await?;
-    } else {
-        txn.report_conflict(key.clone());
+    value: &Bytes,
+    ttl: Option<Duration>,
+) -> Result<(), Error> {
+    match ttl {
+        Some(ttl) => txn.put_with_ttl(key, value, ttl).await,
+        None => txn.put(key, value).await,
     }
-    Ok(previous)
+}
+
+/// Sets or deletes `key` if its comparison has succeeded. Otherwise reports a conflict.
+async fn write_if(
+    txn: &mut Transaction,
+    is_match: bool,
+    key: &Bytes,
+    new: Option<&Bytes>,
+    ttl: Option<Duration>,
+) -> Result<(), Error> {
+    if !is_match {
+        txn.report_conflict(key.clone());
+        return Ok(());
+    }
+    match new {
+        Some(value) => put(txn, key, value, ttl).await,
+        None => txn.delete(key).await,
+    }
 }
 
 /// Deletes the keys that `range` has at the start, in batches, and counts them in `deleted`.
@@ -136,7 +217,7 @@ async fn delete_range(
         while let Some(batch) = batches.pop() {
             let delete = async |txn: &mut Transaction| {
                 for pair in batch {
-                    txn.delete(pair.key.clone()).await?;
+                    txn.delete(&pair.key).await?;
                 }
                 Ok(())
             };
@@ -170,14 +251,8 @@ async fn delete_range(
 pub(in crate::cli) async fn commit(
     txn: Transaction,
     txns: &TxnClient,
-) -> Result<Option<types::TimeStamp>, Error> {
+) -> Result<Option<TimeStamp>, Error> {
     let result = txn.commit().await;
     txns.idle().await;
     result
-}
-
-fn raw_only(message: &str) -> CliError {
-    CliError::new(Code::Unsupported, message)
-        .with_cause("This command works only on raw keys.")
-        .with_remedy("use a raw key: pass --raw, or type \\raw in the shell")
 }

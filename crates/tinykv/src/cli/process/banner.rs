@@ -2,8 +2,6 @@
 
 use std::{path::Path, time::Duration};
 
-use types::{ApiMode, KeyMode};
-
 use super::Addresses;
 use crate::cli::output;
 
@@ -17,8 +15,6 @@ pub(super) struct Banner<'a> {
     pub(super) scheme: &'a str,
     pub(super) memory_limit: u64,
     pub(super) memory_used: Option<u64>,
-    pub(super) api_mode: ApiMode,
-    pub(super) key_mode: Option<KeyMode>,
     pub(super) elapsed: Duration,
 }
 
@@ -53,24 +49,9 @@ impl std::fmt::Display for Banner<'_> {
             Some(other) if other.starts_with('[') => format!(" -e '{other}'"),
             Some(other) => format!(" -e {other}"),
         };
-        let (put, get, keys) = match (self.api_mode, self.key_mode) {
-            (ApiMode::V2, _) => {
-                ("put --txn", "get --txn", "Without --txn, commands use the separate raw keys.")
-            }
-            (ApiMode::V1Ttl, _) | (_, Some(KeyMode::Raw)) => {
-                ("put", "get", "This cluster holds raw keys.")
-            }
-            (_, Some(KeyMode::Txn)) => ("put", "get", "This cluster holds transactional keys."),
-            (_, None) => (
-                "put --txn",
-                "get",
-                "The first write chooses transactional keys, or raw keys without --txn.",
-            ),
-        };
         writeln!(
             f,
-            "ready in {:.2} s — try:  tinykv {put} hello world{endpoint} && tinykv {get} \
-             hello{endpoint}\n{keys}",
+            "ready in {:.2} s — try:  tinykv put hello world{endpoint} && tinykv get hello{endpoint}",
             self.elapsed.as_secs_f64()
         )?;
         writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")

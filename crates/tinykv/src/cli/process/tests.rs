@@ -105,8 +105,6 @@ fn banner_shows_addresses_and_example_command() {
     let addresses = Addresses::new(&config, &ready(true, true));
     let banner = |data, addresses, memory_used: Option<u64>| {
         Banner {
-            api_mode: types::ApiMode::V1,
-            key_mode: None,
             version: "0.1.0",
             cluster_id: 7_312_099,
             data,
@@ -127,8 +125,7 @@ fn banner_shows_addresses_and_example_command() {
       status     http://127.0.0.1:20180/metrics
       memory     256 MiB limit · 38.0 MiB used
 
-    ready in 0.14 s — try:  tinykv put --txn hello world && tinykv get hello
-    The first write chooses transactional keys, or raw keys without --txn.
+    ready in 0.14 s — try:  tinykv put hello world && tinykv get hello
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
     let elsewhere = Addresses {
@@ -145,8 +142,7 @@ fn banner_shows_addresses_and_example_command() {
       store      127.0.0.1:41002
       memory     256 MiB limit
 
-    ready in 0.14 s — try:  tinykv put --txn hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
-    The first write chooses transactional keys, or raw keys without --txn.
+    ready in 0.14 s — try:  tinykv put hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
 }

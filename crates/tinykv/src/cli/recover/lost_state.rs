@@ -5,7 +5,8 @@
 const IN_BACKUPS: &[(&str, &str)] = &[
     (
         "Keyspace names, states and configs",
-        "Recreate each keyspace with its old ID, before you create a new one.",
+        "Recreate each keyspace with its old ID, before you create a new one. \
+         Check the `default_key_mode` of each, including `DEFAULT`.",
     ),
     (
         "Placement rules, label rules and resource groups",

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::Direction;
-use types::{KeyRange, parse};
+use types::{KeyRange, TimeStamp, parse};
 
 use super::super::{
-    data::{Op, prefix_range},
+    data::{Op, ReadArgs, parse_delta, parse_new_ttl, parse_timestamp},
     output::{Format, parse_duration},
 };
 
@@ -52,20 +52,26 @@ pub(super) enum Command {
 }
 
 /// The command names, for tab completion.
-pub(super) const WORDS: [&str; 18] = [
-    "get", "put", "delete", "scan", "cas", "ttl", "begin", "commit", "rollback", "\\region",
-    "\\status", "\\time", "\\out", "\\raw", "\\txn", "\\help", "\\?", "\\q",
+pub(super) const WORDS: [&str; 21] = [
+    "get", "put", "delete", "scan", "count", "cas", "add", "ttl", "expire", "begin", "commit",
+    "rollback", "\\region", "\\status", "\\time", "\\out", "\\raw", "\\txn", "\\help", "\\?",
+    "\\q",
 ];
 
 /// The shell's help text.
-pub(super) const HELP: &str = r#"get KEY                            print the value of a key
+pub(super) const HELP: &str = r#"get KEY [versions] [at TS]         print the value of a key
 put KEY VALUE [ttl 10s]            set the value of a key
-delete KEY                         delete a key
-scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
+delete KEY [if-version V]          delete a key
+scan [START [END]] [prefix KEY] [limit N] [reverse] [keys] [versions] [at TS]
                                    list keys in order (on a terminal, 100 by default)
+count [START [END]] [prefix KEY] [at TS]
+                                   print the number of keys
 cas KEY EXPECTED NEW [ttl 10s]     set a key only if its value is EXPECTED
 cas absent KEY NEW [ttl 10s]       set a key only if it does not exist
+cas if-version V KEY NEW [ttl 10s] set a key only if its version is V
+add KEY [DELTA] [ttl 10s]          add to a counter and print the sum; ttl applies to a new key
 ttl KEY                            print the remaining time to live of a key
+expire KEY 10s|never               set or remove the time to live of a key
 \region KEY                        show the region that contains a key
 \status                            show the health of the cluster
 \time [on|off]                     show how long each command takes
@@ -104,8 +110,30 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     };
 
     let command = match first.to_ascii_lowercase().as_str() {
-        "get" => Command::Data(Op::Get { key: words.key("get KEY")?, bare: false }),
-        "delete" | "del" => Command::Data(Op::Delete { key: words.key("delete KEY")? }),
+        "get" => {
+            let key = words.key("get KEY")?;
+            let mut read = ReadArgs::default();
+            while words.read_option(&mut read)? {}
+            Command::Data(Op::Get { key, bare: false, read })
+        }
+        "delete" | "del" => {
+            let key = words.key("delete KEY")?;
+            Command::Data(match words.timestamp("if-version")? {
+                Some(version) => Op::WriteIfVersion { key, version, new: None, ttl: None },
+                None => Op::Delete { key },
+            })
+        }
+        "add" => {
+            let key = words.key("add KEY [DELTA] [ttl 10s]")?;
+            let delta = if words.peek_option("ttl") { None } else { words.bare() };
+            let delta = delta.map_or(Ok(1), |text| parse_delta(&text))?;
+            Command::Data(Op::Add { key, delta, ttl: words.ttl()? })
+        }
+        "expire" => {
+            let key = words.key("expire KEY 10s|never")?;
+            let ttl = parse_new_ttl(&words.bare().unwrap_or_default())?.0;
+            Command::Data(Op::Expire { key, ttl })
+        }
         "ttl" => Command::Data(Op::Ttl { key: words.key("ttl KEY")? }),
         "put" | "set" => {
             let usage = "put KEY VALUE [ttl 10s]";
@@ -113,17 +141,14 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
             let value = words.value(usage)?;
             Command::Data(Op::Put { key, value, ttl: words.ttl()? })
         }
-        "cas" => {
-            let usage = "cas KEY EXPECTED NEW, or: cas absent KEY NEW";
-            let absent = words.peek_option("absent") && words.0.len() >= 2;
-            if absent {
-                words.0.pop_front();
-            }
-            let key = words.key(usage)?;
-            let expected = if absent { None } else { Some(words.value(usage)?) };
-            Command::Data(Op::Cas { key, expected, new: words.value(usage)?, ttl: words.ttl()? })
-        }
+        "cas" => Command::Data(cas(&mut words)?),
         "scan" => Command::Data(scan(&mut words)?),
+        "count" => match scan(&mut words) {
+            Ok(Op::Scan { range, limit: None, read: ReadArgs { versions: false, at }, .. }) => {
+                Command::Data(Op::Count { range, at })
+            }
+            _ => return Err("usage: count [START [END]] [prefix KEY] [at TS]".to_owned()),
+        },
         "begin" => Command::Begin(match words.bare().as_deref() {
             None | Some("serializable") => TxnKind::Serializable,
             Some("optimistic") => TxnKind::Optimistic,
@@ -170,7 +195,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
 
 /// Returns whether `line` starts with a command that writes, even if its arguments are invalid.
 pub(super) fn is_write(line: &str) -> bool {
-    matches!(command_name(line).as_str(), "put" | "set" | "delete" | "del" | "cas")
+    ["put", "set", "delete", "del", "cas", "add", "expire"].contains(&command_name(line).as_str())
 }
 
 /// Returns whether `line` starts with `begin`, even if the rest is invalid.
@@ -186,8 +211,24 @@ fn command_name(line: &str) -> String {
         .to_lowercase()
 }
 
+fn cas(words: &mut Words) -> Result<Op, String> {
+    if let Some(version) = words.timestamp("if-version")? {
+        let usage = "cas if-version V KEY NEW";
+        let key = words.key(usage)?;
+        let new = Some(words.value(usage)?);
+        return Ok(Op::WriteIfVersion { key, version, new, ttl: words.ttl()? });
+    }
+
+    let usage = "cas KEY EXPECTED NEW, or: cas absent KEY NEW";
+    let absent = words.0.len() >= 2 && words.take_option("absent");
+    let key = words.key(usage)?;
+    let expected = if absent { None } else { Some(words.value(usage)?) };
+    Ok(Op::Cas { key, expected, new: words.value(usage)?, ttl: words.ttl()? })
+}
+
 fn scan(words: &mut Words) -> Result<Op, String> {
-    let usage = "scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]";
+    let usage = "scan [START [END]] [prefix KEY] [limit N] [reverse] [keys] [versions] [at TS]";
+    let mut read = ReadArgs::default();
     let mut bounds = Vec::new();
     let mut prefix = None;
     let mut limit = None;
@@ -195,6 +236,9 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     let mut keys_only = false;
 
     while !words.0.is_empty() {
+        if words.read_option(&mut read)? {
+            continue;
+        }
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
             let invalid = |_| format!("invalid limit \"{number}\": expected a number");
@@ -215,12 +259,12 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     let mut bounds = bounds.into_iter();
     let range = match (prefix, bounds.next()) {
         (Some(_), Some(_)) => return Err("prefix cannot be combined with START or END".to_owned()),
-        (Some(prefix), None) => prefix_range(prefix),
+        (Some(prefix), None) => KeyRange::prefix(prefix),
         (None, start) => {
             KeyRange { start: start.unwrap_or_default(), end: bounds.next().unwrap_or_default() }
         }
     };
-    Ok(Op::Scan { range, limit, direction, keys_only })
+    Ok(Op::Scan { range, limit, direction, keys_only, read })
 }
 
 /// A token of a command line.
@@ -271,6 +315,25 @@ impl Words {
             self.0.pop_front();
         }
         found
+    }
+
+    /// Consumes an option that `get` and `scan` share. Returns false if the next word is none.
+    fn read_option(&mut self, read: &mut ReadArgs) -> Result<bool, String> {
+        if self.take_option("versions") {
+            read.versions = true;
+            return Ok(true);
+        }
+        let at = self.timestamp("at")?;
+        read.at = at.or(read.at);
+        Ok(at.is_some())
+    }
+
+    /// Consumes the option `name` and its timestamp, if that option is next.
+    fn timestamp(&mut self, name: &str) -> Result<Option<TimeStamp>, String> {
+        if !self.take_option(name) {
+            return Ok(None);
+        }
+        parse_timestamp(&self.bare().unwrap_or_default()).map(Some)
     }
 
     fn ttl(&mut self) -> Result<Option<Duration>, String> {
@@ -388,11 +451,23 @@ mod tests {
     #[test]
     fn parses_every_command() {
         let key = |key: &'static str| Bytes::from(key);
-        assert_eq!(data("get a"), Op::Get { key: key("a"), bare: false });
+        let get =
+            |versions, at| Op::Get { key: key("a"), bare: false, read: ReadArgs { versions, at } };
+        assert_eq!(data("get a"), get(false, None));
+        assert_eq!(data("get a at 7 versions"), get(true, Some(TimeStamp(7))));
+        assert_eq!(data("count prefix a"), Op::Count { range: KeyRange::new("a", "b"), at: None });
         assert_eq!(data("del a"), Op::Delete { key: key("a") });
         assert_eq!(data("ttl a"), Op::Ttl { key: key("a") });
         let ten = Some(Duration::from_secs(10));
         assert_eq!(data("put a b ttl 10s"), Op::Put { key: key("a"), value: key("b"), ttl: ten });
+        assert_eq!(data("add a ttl 10s"), Op::Add { key: key("a"), delta: 1, ttl: ten });
+        assert_eq!(data("add a -3"), Op::Add { key: key("a"), delta: -3, ttl: None });
+        assert_eq!(data("expire a 10s"), Op::Expire { key: key("a"), ttl: ten });
+        assert_eq!(data("expire a never"), Op::Expire { key: key("a"), ttl: None });
+        let version = TimeStamp(7);
+        let write = |new, ttl| Op::WriteIfVersion { key: key("k"), version, new, ttl };
+        assert_eq!(data("cas if-version 7 k new ttl 10s"), write(Some(key("new")), ten));
+        assert_eq!(data("delete k if-version 7"), write(None, None));
         let cas = |expected, new| Op::Cas { key: key("k"), expected, new: key(new), ttl: None };
         assert_eq!(data("cas k old new"), cas(Some(key("old")), "new"));
         assert_eq!(data("cas absent k new"), cas(None, "new"));
@@ -409,7 +484,7 @@ mod tests {
         assert_eq!((parse(""), parse("  # a comment")), (Ok(None), Ok(None)));
         for word in WORDS {
             let tried =
-                ["", " a", " a b", " a b c", " json"].map(|rest| parse(&format!("{word}{rest}")));
+                ["", " a", " a 1s", " a b c", " json"].map(|rest| parse(&format!("{word}{rest}")));
             assert!(
                 tried.iter().any(Result::is_ok),
                 "{word} is offered for completion but does not parse"
@@ -425,6 +500,7 @@ mod tests {
             limit,
             direction,
             keys_only,
+            read: ReadArgs::default(),
         };
         assert_eq!(data("scan"), op("", "", None, Direction::Forward, false));
         assert_eq!(data("scan user/ limit 3"), op("user/", "", Some(3), Direction::Forward, false));
@@ -457,6 +533,10 @@ mod tests {
             "scan a prefix b",
             "put a b ttl",
             "cas a b",
+            "cas if-version 0 a b",
+            "add a 1.5",
+            "expire a 60",
+            "count limit 3",
             "\\out xml",
             "\\time maybe",
             "frobnicate",
@@ -475,11 +555,15 @@ mod tests {
         put "a"b c               expected a space after the closing quote
         put "a\q" b              unknown escape "\q": write \\ for a literal backslash
         get 0xzz                 "0xzz" is not hexadecimal; to use it as a literal key, write \x30xzz
-        scan a b c               too many arguments; usage: scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
+        scan a b c               too many arguments; usage: scan [START [END]] [prefix KEY] [limit N] [reverse] [keys] [versions] [at TS]
         scan limit x             invalid limit "x": expected a number
         scan a prefix b          prefix cannot be combined with START or END
         put a b ttl              "" is not a duration: write a number and a unit, such as 90s or 1h30m
         cas a b                  missing value; usage: cas KEY EXPECTED NEW, or: cas absent KEY NEW
+        cas if-version 0 a b     "0" is not a timestamp: use a version that `get --versions` has printed
+        add a 1.5                "1.5" is not a signed 64-bit decimal integer
+        expire a 60              60 needs a unit, as in 60s, 60h or 60d; `never` removes the TTL
+        count limit 3            usage: count [START [END]] [prefix KEY] [at TS]
         \out xml                 \out takes table, json or plain
         \time maybe              invalid argument "maybe": \time takes on or off
         frobnicate               unknown command "frobnicate"; type \? to list the commands

@@ -32,7 +32,7 @@ fn finish(mut shell: Child, script: &str) -> Option<i32> {
 fn only_an_optimistic_transaction_allows_write_skew() {
     let fixture = Fixture::start(ApiMode::V1);
     for (begin, code) in [("begin", 6), ("begin serializable", 6), ("begin optimistic", 0)] {
-        fixture.ok(&["put", "--txn", "ada", "on"]);
+        fixture.ok(&["put", "ada", "on"]);
         fixture.ok(&["put", "bob", "on"]);
         let shell = open(&fixture, &format!("{begin}\nget bob\n"));
         fixture.ok(&["put", "bob", "off"]);
@@ -43,7 +43,7 @@ fn only_an_optimistic_transaction_allows_write_skew() {
 #[test]
 fn pessimistic_transaction_loses_no_update() {
     let fixture = Fixture::start(ApiMode::V1);
-    fixture.ok(&["put", "--txn", "other", "1"]);
+    fixture.ok(&["put", "other", "1"]);
     for (read, write, code, balance) in [
         ("balance", "put balance 90", 6, "150\n"),
         ("balance", "cas balance 100 90", 6, "150\n"),
@@ -81,9 +81,9 @@ fn incomplete_transaction_fails_and_writes_nothing() {
         ("begin pesimistic\nput a 1\ncommit\n", 2, "line 1: invalid argument"),
         ("begin\n\\raw\nrollback\n", 2, "raw keys in a transaction"),
     ] {
-        let result = fixture.run_with(script.as_bytes(), &["shell", "--txn", "--keep-going"]);
+        let result = fixture.run_with(script.as_bytes(), &["shell", "--keep-going"]);
         assert!(result.code == Some(code) && result.stderr.contains(reason), "{}", result.stderr);
-        assert_eq!(fixture.ok(&["count", "--txn"]), "0\n", "{script}");
+        assert_eq!(fixture.ok(&["count"]), "0\n", "{script}");
     }
 }
 

@@ -133,7 +133,7 @@ pub(super) fn backups(section: &Section, site: &mut Site) {
     });
     let follower =
         spawn(site, "tinykv restore vault --follow --key-file backup.key -e 10.0.0.32:2379");
-    site.ok("tinykv put CANARY3 CANARY --txn");
+    site.ok("tinykv put CANARY3 CANARY");
     site.wait_until("the standby has the key", |site| {
         site.run_at("shell", "tinykv get CANARY3 -e 10.0.0.32:2379").out == "CANARY\n"
     });
@@ -167,7 +167,7 @@ fn restart_with_key(site: &mut Site, node: &str) {
 
 /// Writes a marked pair, and makes its key the start of a region.
 fn write_and_split(site: &Site, number: usize) {
-    site.ok(&format!("tinykv put CANARY{number} CANARY --txn"));
+    site.ok(&format!("tinykv put CANARY{number} CANARY"));
     let key = types::key::encode(format!("CANARY{number}").as_bytes());
     let key: String = key.iter().map(|byte| format!("{byte:02X}")).collect();
 

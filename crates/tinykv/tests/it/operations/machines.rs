@@ -517,6 +517,6 @@ pub(super) fn set_up_tls(section: &Section, site: &mut Site) {
     let scheduler = "tinykv start --roles scheduler --data sched --scheduler-addr 10.0.0.1:2379";
     site.start("scheduler-1", &format!("{scheduler} {node}"));
     site.start("store-1", &format!("{} {node}", Site::store_command(1)));
-    site.ok(&format!("tinykv put x 1 {}", files("app")));
+    site.ok(&format!("tinykv put x 1 --raw {}", files("app")));
     assert_ne!(site.run_at("shell", "tinykv get x").code, 0);
 }

@@ -10,8 +10,8 @@ pub(super) fn copy_cluster(section: &Section, site: &mut Site) {
         let addresses = format!("--scheduler-addr {host}:2379 --addr {host}:20160");
         site.start(node, &format!("tinykv start --memory {addresses} --config storage.api={api}"));
     }
-    site.ok(&format!("tinykv put order/1 old --txn {SOURCE}"));
-    site.ok(&format!("tinykv put order/2 old --txn {SOURCE}"));
+    site.ok(&format!("tinykv put order/1 old {SOURCE}"));
+    site.ok(&format!("tinykv put order/2 old {SOURCE}"));
     assert!(site.ok(section.command("tinykv copy")).contains("2 written, 0 removed"));
 
     site.ok(&format!("tinykv put order/1 new {SOURCE}"));
@@ -24,7 +24,7 @@ pub(super) fn copy_part(section: &Section, site: &mut Site) {
     site.ok(&format!("tinykv put user/1 other {SOURCE}"));
     site.ok(section.command("tinykv keyspaces"));
     site.ok(section.command("tinykv copy"));
-    let pairs = site.ok(&format!("tinykv scan --txn --keyspace shop -o plain {TARGET}"));
+    let pairs = site.ok(&format!("tinykv scan --keyspace shop -o plain {TARGET}"));
     assert_eq!(pairs, "order/1\tnew\n");
 }
 

@@ -9,13 +9,13 @@ pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
     site.copy("scheduler-1/sched/scheduler", "copy");
     site.stop("scheduler-1");
     site.start_scheduler();
-    site.ok("tinykv put x 2 --txn");
+    site.ok("tinykv put x 2");
     site.stop("scheduler-1");
     site.remove("scheduler-1/sched/scheduler");
     site.copy("copy", "scheduler-1/sched/scheduler");
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "2\n");
-    site.ok("tinykv put x 3 --txn");
+    site.ok("tinykv put x 3");
     assert_eq!(site.ok("tinykv get x"), "3\n");
 }
 
@@ -69,7 +69,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
         site.wait_ready(&node(nth));
     }
     site.start_store(1);
-    site.ok("tinykv put x 1 --txn");
+    site.ok("tinykv put x 1");
 
     let leader = |site: &Site| {
         let members = members(site);
@@ -91,7 +91,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     // Replace a member's disk: the member restarts on the same address with an empty data
     // directory.
     site.lose(&node(3));
-    site.ok("tinykv put x 2 --txn");
+    site.ok("tinykv put x 2");
     site.start(&node(3), &for_member(start_command, 1, 3));
     site.wait_until("there are three voters again", |site| voter_count(site) == 3);
 
@@ -109,5 +109,5 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     let (_, log) = site.wait_for_exit(&node(4));
     assert!(log.contains("TK3011"), "{log}");
     assert_eq!(site.ok("tinykv get x"), "2\n");
-    site.ok("tinykv put x 3 --txn");
+    site.ok("tinykv put x 3");
 }
