@@ -363,10 +363,9 @@ catalogue! {
     }
     TtlNotEnabled = "TK4104" {
         title: "TTL is not enabled",
-        cause: "The cluster uses API mode v1, which stores values without an expiry time.",
-        remedy: "use raw keys in a new cluster, such as `tinykv dev --data tinykv-v2 --config \
-                 storage.api=v2` in place of your local one; migrate existing data with `tinykv \
-                 restore`",
+        cause: "In API mode v1, a raw key is stored without an expiry time.",
+        remedy: "use transactional keys, which can expire in modes v1 and v2; for raw keys with a \
+                 TTL, restore a backup into a new cluster with `--config storage.api=v2`",
         retryable: false, alias: "KV:Storage:TtlNotEnabled"
     }
     UnknownColumnFamily = "TK4105" {
@@ -442,9 +441,23 @@ catalogue! {
         retryable: false, alias: ""
     }
     BelowSafePoint = "TK4115" {
-        title: "watch position is below the GC safe point",
-        cause: "GC may have removed versions that the watch or change feed has not read yet.",
-        remedy: "start again from a snapshot; to allow longer pauses, raise gc.life-time",
+        title: "history has been garbage collected",
+        cause: "A snapshot, a transaction or a watch needs versions below the GC safe point.",
+        remedy: "start again from a current snapshot; to keep more history, raise gc.life-time",
+        retryable: false, alias: ""
+    }
+    UpgradeUnfinished = "TK4116" {
+        title: "feature needs a higher feature level",
+        cause: "The request needs a format that the cluster's feature level does not include, such \
+                as a TTL on a transactional key. Nothing was written.",
+        remedy: "upgrade all nodes, and then run `tinykv level raise`",
+        retryable: false, alias: ""
+    }
+    InvalidCounter = "TK4117" {
+        title: "cannot add to this key",
+        cause: "The key's value is not a decimal integer, or the sum does not fit into a signed \
+                64-bit integer. The key is unchanged.",
+        remedy: "check the key's name and value; to reset the counter, put 0 or delete the key",
         retryable: false, alias: ""
     }
     WriteConflict = "TK4201" {
@@ -489,6 +502,14 @@ catalogue! {
         cause: "A newer transaction has locked a key that this transaction needs. Waiting could \
                 cause a deadlock, so this transaction was rolled back.",
         remedy: "retry in a new transaction, and repeat the reads too",
+        retryable: false, alias: ""
+    }
+    DeadlinePassed = "TK4207" {
+        title: "key expired before the commit",
+        cause: "The transaction has read or written a key that expired before the transaction could \
+                commit. Nothing was written.",
+        remedy: "retry in a new transaction, and repeat the reads too; renew a lease earlier, or \
+                 give it a longer TTL",
         retryable: false, alias: ""
     }
     NotLeader = "TK5001" {

@@ -19,8 +19,11 @@ impl FeatureLevel {
     /// The lowest level at which this binary runs.
     pub const OLDEST: FeatureLevel = FeatureLevel(8);
 
+    /// Locks and write records can carry a [`Deadline`](crate::Deadline).
+    pub const DEADLINES: FeatureLevel = FeatureLevel(9);
+
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(8);
+    pub const NEWEST: FeatureLevel = FeatureLevel::DEADLINES;
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {
