@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Client, Direction, Kind};
-use types::{ApiMode, KeyMode, KeyRange, key::prefix_end, limits::CLIENT_SCAN_PAGE};
+use types::{ApiMode, KeyMode, KeyRange, limits::CLIENT_SCAN_PAGE};
 
 use crate::error::Error;
 use crate::{
@@ -53,7 +53,7 @@ impl Footprint {
         };
 
         let prefix = key_prefix(workload);
-        let range = KeyRange::new(prefix.clone(), prefix_end(&prefix));
+        let range = KeyRange::prefix(prefix);
         let mut footprint =
             Footprint { client, mode, range, owns_keys: false, owns_pin, keep: load.keep };
         footprint.owns_keys = !load.keep && !footprint.has_keys().await?;

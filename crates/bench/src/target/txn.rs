@@ -121,7 +121,7 @@ impl TxnTarget {
         let mut found = 0;
         for table in Table::ALL {
             let prefix = self.bank.prefix(table).into_bytes();
-            let mut range = KeyRange::new(prefix.clone(), key::prefix_end(&prefix));
+            let mut range = KeyRange::prefix(prefix);
             let mut sum = 0;
             loop {
                 let rows = snapshot.scan(range.clone(), AUDIT_PAGE_ROWS).await?;

@@ -110,7 +110,7 @@ fn has_much_txn_data(scheduler: &Scheduler, keyspace: Option<u64>) -> scheduler:
         None => ClusterState::new(scheduler.api_mode(), key_mode).txn_ranges(),
         Some(id) => {
             let prefix = [b"x", &id.to_be_bytes()[5..]].concat();
-            vec![KeyRange::new(prefix.clone(), key::prefix_end(&prefix))]
+            vec![KeyRange::prefix(prefix)]
         }
     };
 
