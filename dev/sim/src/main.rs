@@ -14,7 +14,7 @@ use sim::{
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
-    store::{Feeds, Idle, Serializable, Stores},
+    store::{Expiry, Feeds, Idle, Serializable, Stores},
 };
 
 /// Runs tinykv's cores in a deterministic simulation with fault injection.
@@ -44,6 +44,12 @@ enum Command {
     },
     /// Simulates a cluster of stores with serializable transactions.
     Serializable {
+        /// The command to run.
+        #[command(subcommand)]
+        command: cli::Command,
+    },
+    /// Simulates a cluster of stores with expiring keys and counters.
+    Expiry {
         /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
@@ -91,6 +97,7 @@ fn main() -> ExitCode {
         Command::Store { command } => command.execute::<Stores>(),
         Command::Feed { command } => command.execute::<Feeds>(),
         Command::Serializable { command } => command.execute::<Serializable>(),
+        Command::Expiry { command } => command.execute::<Expiry>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
         Command::Idle { command } => command.execute::<Idle>(),

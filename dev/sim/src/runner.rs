@@ -61,6 +61,8 @@ pub struct Settings {
     pub has_feeds: bool,
     /// Whether a cluster has serializable transactions.
     pub has_serializable_txns: bool,
+    /// Whether a cluster's transactions use TTLs and counters.
+    pub has_expiry: bool,
     /// Whether the clients of a cluster pause for long enough that it becomes idle.
     pub has_idle_periods: bool,
     /// Whether a cluster run concentrates on transactions that reach a deposed leader.
@@ -167,6 +169,7 @@ impl Settings {
             rules: None,
             has_feeds: false,
             has_serializable_txns: false,
+            has_expiry: false,
             has_idle_periods: false,
             has_stale_leaders: false,
             has_lost_logs: false,

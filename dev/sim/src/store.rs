@@ -21,6 +21,7 @@
 mod clients;
 mod command;
 mod corruption;
+mod expiry;
 mod feeds;
 mod final_state;
 mod harness;
@@ -49,6 +50,7 @@ mod status;
 mod txn;
 mod world;
 
+pub use expiry::Expiry;
 pub use feeds::Feeds;
 pub use run::idle::Idle;
 pub use serializable::Serializable;

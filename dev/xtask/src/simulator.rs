@@ -25,6 +25,8 @@ pub(crate) enum World {
     Feeds,
     /// A cluster of stores with serializable transactions.
     Serializable,
+    /// A cluster of stores with expiring keys and counters.
+    Expiry,
     /// A scheduler with modelled stores.
     Scheduler,
     /// A scheduler group with clients of its etcd API.
@@ -59,6 +61,7 @@ fn simulator(root: &Path, world: World) -> anyhow::Result<Command> {
         World::Stores | World::StaleLeaders => Some("store"),
         World::Feeds => Some("feed"),
         World::Serializable => Some("serializable"),
+        World::Expiry => Some("expiry"),
         World::Scheduler => Some("scheduler"),
         World::Etcd => Some("etcd"),
         World::Idle => Some("idle"),

@@ -149,6 +149,8 @@ pub(super) struct Options {
     pub(super) feed: Option<FeedWorkload>,
     /// Whether the clients run the serializable workloads.
     pub(super) has_serializable_txns: bool,
+    /// Whether the clients run the workloads with TTLs and counters.
+    pub(super) has_expiry: bool,
     /// Whether the stores report their activity, so that the cluster can become idle.
     pub(super) has_idle_periods: bool,
     /// Whether every store has either the shortest or the longest election timeout.
@@ -246,6 +248,7 @@ impl Options {
             saturation: None,
             feed: None,
             has_serializable_txns: false,
+            has_expiry: false,
             has_idle_periods: false,
             has_extreme_timeouts: false,
         };

@@ -79,6 +79,30 @@ pub(super) const REQUIRED_OF_SERIALIZABLE: &[Required] = &[Required {
     ],
 }];
 
+/// The coverage required of the simulation with expiring keys.
+pub(super) const REQUIRED_OF_EXPIRY: &[Required] = &[Required {
+    min_seeds: 150,
+    probes: &[
+        "feed: a cursor scans for its deadlines",
+        "feed: a deadline is evicted",
+        "feed: a poll looks up a due key",
+    ],
+    counts: &[
+        "merges_applied",
+        "snapshots_installed",
+        "splits_applied",
+        "txn_adds",
+        "txn_deadline_failures",
+        "txn_expired_versions_collected",
+        "txn_flashbacks",
+        "txn_latest_reads_repeated",
+        "txn_stale_reads",
+        "txn_ttl_commits",
+        "txns_unknown",
+        "wrong_clocks",
+    ],
+}];
+
 const COMMON: Required = Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS };
 const RARE: Required = Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] };
 const LSM: Required = Required { min_seeds: 150, probes: LSM_PROBES, counts: LSM_COUNTS };

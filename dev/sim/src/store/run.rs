@@ -124,10 +124,13 @@ impl Scenario for Cluster {
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
         let (mut swarm, mut options) = sample(root, swarm, settings);
         if settings.has_feeds {
-            options.add_feeds(root);
+            options.add_feeds(root, settings);
         }
         if settings.has_serializable_txns {
             options.add_serializable_txns(root);
+        }
+        if settings.has_expiry {
+            options.add_expiry(root);
         }
         if settings.has_idle_periods {
             options.add_idle_periods(root, &mut swarm);

@@ -22,9 +22,11 @@
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 //! | `serializability.rs` | Checks the reads of serializable transactions. |
+//! | `deadlines.rs` | Checks the deadlines that transactions read and write. |
 
 mod admission;
 mod client;
+mod deadlines;
 mod extension;
 mod feed;
 mod gc;

@@ -13,7 +13,7 @@ use sim::{
     mutants,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Scope, Seeds, Settings, Sickness, Simulation},
-    store::{Feeds, Idle, LIVENESS_MUTANTS, Serializable, Stores},
+    store::{Expiry, Feeds, Idle, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
 
@@ -288,6 +288,23 @@ fn anomalies_appear_only_under_snapshot_isolation() {
 #[test]
 fn serializable_simulation_catches_all_mutants() {
     assert_all_mutants_caught::<Serializable>(2, 200);
+}
+
+#[test]
+fn expiry_simulation_has_no_violations() {
+    let runs: Vec<_> = (1..=6).map(|seed| Expiry::run(seed, Expiry::DEFAULT_SETTINGS)).collect();
+    for run in &runs {
+        assert!(run.violation.is_none(), "seed {}: {:?}", run.seed, run.violation);
+    }
+
+    for event in ["txn_ttl_commits", "txn_deadline_failures", "txn_expired_versions_collected"] {
+        assert!(runs.iter().any(|run| run.counts.contains_key(event)), "no {event}");
+    }
+}
+
+#[test]
+fn expiry_simulation_catches_all_mutants() {
+    assert_all_mutants_caught::<Expiry>(2, 200);
 }
 
 #[test]

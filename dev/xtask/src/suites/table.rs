@@ -204,6 +204,11 @@ pub(crate) const SUITES: &[Suite] = &[
     })
     .scaled(150, 5_000, 10)
     .lane(Background),
+    Suite::new("sim-expiry", Never, 1, "simulated expiring keys", |root, budget| {
+        simulator::seeds(root, World::Expiry, budget)
+    })
+    .scaled(150, 5_000, 10)
+    .lane(Background),
     Suite::new("sim-stale-leaders", Never, 1, "simulated deposed leaders", |root, budget| {
         simulator::seeds(root, World::StaleLeaders, budget)
     })

@@ -220,7 +220,10 @@ pub(in crate::store) fn client(number: usize) -> Client {
 fn describe(command: &Command) -> Option<(Kind, TimeStamp, Option<&Bytes>)> {
     let new_if = |is_new| if is_new { Kind::New } else { Kind::Finishing };
     Some(match command {
-        Command::Get { .. } | Command::BatchGet { .. } | Command::Scan { .. } => return None,
+        Command::Get { .. }
+        | Command::BatchGet { .. }
+        | Command::Scan { .. }
+        | Command::Count { .. } => return None,
         Command::Prewrite(prewrite) => {
             let key = prewrite.mutations.first().map(|mutation| &mutation.key);
             (new_if(prewrite.for_update_ts == TimeStamp::ZERO), prewrite.start_ts, key)

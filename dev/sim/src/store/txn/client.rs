@@ -15,7 +15,7 @@ use std::{
 };
 
 use client::{
-    Call, CallOptions, Error, KeyLayout, Pair, RegionCache, Request, Response, Result,
+    Call, CallOptions, Error, KeyLayout, RegionCache, Request, Response, Result, VersionedPair,
     call::{Input, Output, SubRequestId},
     request::{Failure, Reply, Route, RouteQuery, RouteReply, StoreError, Target},
     txn::{self, Command, Machine, Retrying, TxnResponse, command::ReadAt},
@@ -257,7 +257,7 @@ impl Client {
     }
 
     /// Runs a snapshot read.
-    pub(super) async fn read(self: &Rc<Client>, command: Command) -> Result<Vec<Pair>> {
+    pub(super) async fn read(self: &Rc<Client>, command: Command) -> Result<Vec<VersionedPair>> {
         self.drive(txn::Read::new(command, self.config.timeout, self.seed())).await
     }
 

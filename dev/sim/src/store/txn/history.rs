@@ -8,7 +8,7 @@ use std::{
 
 use txn::{Write, WriteKind};
 use types::{
-    Bytes, Cf, Modify, TimeStamp,
+    Bytes, Cf, Deadline, Modify, TimeStamp,
     sync::{Mutex, MutexGuard},
 };
 
@@ -23,9 +23,20 @@ pub(super) struct Version {
     pub(super) kind: WriteKind,
     /// The value, if the version is a put.
     pub(super) value: Option<Bytes>,
+    pub(super) deadline: Option<Deadline>,
 }
 
 impl Version {
+    /// Returns true for a put or a delete.
+    pub(super) fn is_change(&self) -> bool {
+        self.kind != WriteKind::Lock
+    }
+
+    /// Returns the value at `ts`. From its deadline on, a put counts as a deletion.
+    pub(super) fn value_at(&self, ts: TimeStamp) -> Option<&Bytes> {
+        self.value.as_ref().filter(|_| self.deadline.is_none_or(|deadline| ts < deadline.ts()))
+    }
+
     /// Returns true if the value is too long to be inlined in the write record. Long values are
     /// stored in the default column family.
     pub(super) fn has_long_value(&self) -> bool {
@@ -99,11 +110,14 @@ impl History {
             let long_value = || self.values.get(&(key.clone(), write.start_ts)).cloned();
             write.short_value.or_else(long_value).unwrap_or_default()
         });
-        let version = Version { start_ts: write.start_ts, kind: write.kind, value };
+        let version =
+            Version { start_ts: write.start_ts, kind: write.kind, value, deadline: write.deadline };
 
         let versions = self.versions.entry(key.clone()).or_default();
         let known = versions.entry(ts).or_insert_with(|| version.clone());
-        if known.start_ts != version.start_ts || known.kind != version.kind {
+        if (known.start_ts, known.kind, known.deadline)
+            != (version.start_ts, version.kind, version.deadline)
+        {
             let details = format!(
                 "{key:?} has two versions at commit timestamp {ts}: {known:?} and {version:?}"
             );
@@ -138,8 +152,13 @@ impl History {
 
     /// Returns the value of `key` at `read_ts`.
     pub(super) fn value_at(&self, key: &Bytes, read_ts: TimeStamp) -> Option<&Bytes> {
-        let mut before = self.versions.get(key)?.range(..=read_ts).rev();
-        before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
+        self.change_at(key, read_ts)?.value_at(read_ts)
+    }
+
+    /// Returns the last put or delete of `key` at or below `ts`, whether or not it has expired.
+    pub(super) fn change_at(&self, key: &Bytes, ts: TimeStamp) -> Option<&Version> {
+        let before = self.versions.get(key)?.range(..=ts).rev();
+        before.map(|(_, version)| version).find(|version| version.is_change())
     }
 
     /// Returns the value of `key` at `read_ts`, without the write of transaction `start_ts`.
@@ -151,7 +170,7 @@ impl History {
     ) -> Option<&Bytes> {
         let before = self.versions.get(key)?.range(..=read_ts).rev();
         let mut others = before.filter(|(_, version)| version.start_ts != start_ts);
-        others.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
+        others.find(|(_, version)| version.is_change())?.1.value_at(read_ts)
     }
 
     /// Returns the timestamp at which transaction `start_ts` committed `key`, if it did.

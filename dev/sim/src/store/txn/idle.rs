@@ -51,9 +51,10 @@ pub(in crate::store) async fn report_activity(storage: Storage, activity: Activi
 /// on the bound of the store that has resolved its timestamp.
 pub(super) fn served_ts(context: &RequestContext, command: &Command) -> Option<TimeStamp> {
     let ts = match command {
-        Command::Get { at, .. } | Command::BatchGet { at, .. } | Command::Scan { at, .. } => {
-            at.version
-        }
+        Command::Get { at, .. }
+        | Command::BatchGet { at, .. }
+        | Command::Scan { at, .. }
+        | Command::Count { at, .. } => at.version,
         Command::Commit { commit_ts, .. } => *commit_ts,
         _ => return None,
     };

@@ -18,6 +18,7 @@ use txn::{Lock, WriteKind};
 use types::{Bytes, Cf, TimeStamp};
 
 use super::{
+    deadlines,
     feed::scratch::is_scratch,
     history::{History, SharedHistory, Version},
     jobs::JobLog,
@@ -27,6 +28,7 @@ use super::{
 };
 use crate::{
     checker::{Verdict, Violation},
+    counts::count,
     store::invariants::Pairs,
 };
 
@@ -47,6 +49,12 @@ pub(super) fn check_all(
         for record in &recorder.records {
             checker.check_txn(record)?;
             serializability::check(&history, record)?;
+            if keys.has_expiry() {
+                deadlines::check(&history, record)?;
+            }
+        }
+        for read in &recorder.latest_reads {
+            deadlines::check_latest(&history, read)?;
         }
         checker.check_lost_updates(&recorder.jobs)?;
     }
@@ -102,8 +110,14 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
 
         // GC must keep all versions above the safe point, and the value visible at it.
         let old = versions.range(..=safe_point).rev();
-        let newest = old.filter(|(_, version)| version.kind != WriteKind::Lock).take(1);
-        let newest = newest.filter(|(_, version)| version.kind == WriteKind::Put);
+        let mut newest = old.filter(|(_, version)| version.is_change()).take(1).last();
+        if let Some((commit_ts, version)) =
+            newest.take_if(|(_, it)| it.value_at(safe_point).is_none())
+            && version.deadline.is_some()
+            && !writes.contains(&key.at(*commit_ts))
+        {
+            count("txn_expired_versions_collected");
+        }
         let recent = versions.range((Excluded(safe_point), Unbounded));
 
         for (commit_ts, version) in recent.chain(newest) {
@@ -147,7 +161,8 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
         if let (Some(commit_ts), Some(kind)) = (commit_ts, lock.write_kind()) {
             let value =
                 (kind == WriteKind::Put).then(|| history.value_of(key, lock).unwrap_or_default());
-            committed.push((key, commit_ts, Version { start_ts: lock.start_ts, kind, value }));
+            let version = Version { start_ts: lock.start_ts, kind, value, deadline: lock.deadline };
+            committed.push((key, commit_ts, version));
         }
     }
 

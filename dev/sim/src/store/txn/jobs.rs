@@ -9,13 +9,10 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
-use client::{
-    Pair,
-    txn::{
-        Command, CommitMode, ExpireLocks, Locking, Read,
-        command::{KeyError, Mutation, Op, Prewrite},
-        read,
-    },
+use client::txn::{
+    Command, CommitMode, ExpireLocks, Locking, Read,
+    command::{KeyError, Mutation, Op, Prewrite},
+    read,
 };
 use futures_util::future::join_all;
 use txn::flashback::Flashback;
@@ -211,7 +208,7 @@ impl Job {
             if let Ok(pairs) = self.client.drive_as(read, Extension::Backup).await {
                 return pairs
                     .into_iter()
-                    .map(|Pair { key, value }| (key, TimeStamp(number(&value))))
+                    .map(|pair| (pair.key, TimeStamp(number(&pair.value))))
                     .collect();
             }
             self.client.sleep(RETRY_DELAY).await;
@@ -306,7 +303,9 @@ impl JobLog {
         for &(Flashback { version, .. }, commit_ts) in &self.flashbacks {
             let Some(commit_ts) = commit_ts else { continue };
             for key in history.versions.keys() {
-                let expected = history.value_at(key, version);
+                // A flashback keeps the deadline, which may have passed in the meantime.
+                let expected =
+                    history.change_at(key, version).and_then(|it| it.value_at(commit_ts));
                 let found = history.value_at(key, commit_ts);
                 if found != expected {
                     let details = format!(
@@ -343,6 +342,7 @@ fn ingest_command(key: &Bytes, commit_ts: TimeStamp) -> Command {
         key: key.clone(),
         value: value(commit_ts.0, commit_ts),
         is_locked: false,
+        deadline: None,
     };
     Command::Prewrite(Prewrite {
         mutations: vec![put],
@@ -352,6 +352,7 @@ fn ingest_command(key: &Bytes, commit_ts: TimeStamp) -> Command {
         for_update_ts: TimeStamp::ZERO,
         ttl_ms: 0,
         min_commit_ts: TimeStamp::ZERO,
+        max_commit_ts: TimeStamp::ZERO,
         mode: CommitMode::TwoPhase,
         secondaries: Vec::new(),
         is_retry: false,

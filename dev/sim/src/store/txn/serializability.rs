@@ -6,7 +6,7 @@
 use client::{Direction, Pair, txn::Command};
 use types::{Bytes, TimeStamp};
 
-use super::{history::History, session::Record};
+use super::{feed::scratch::is_scratch, history::History, session::Record};
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
@@ -57,7 +57,9 @@ fn check_scans(
         }
         actual.truncate(*limit);
 
-        if actual != *read {
+        // The history lacks the keys that only the feeds' writer uses.
+        let is_known = |pair: &&Pair| !is_scratch(&pair.key);
+        if !actual.iter().eq(read.iter().filter(is_known)) {
             let details = format!("{command:?} returned {read:?}, but {actual:?} at {read_ts}");
             return Err(Violation::new(property, details));
         }

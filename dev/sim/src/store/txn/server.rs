@@ -2,13 +2,10 @@
 
 use std::{rc::Rc, time::Duration};
 
-use client::{
-    Pair,
-    txn::{
-        Command, TxnResponse,
-        command::{LockKeys, Mutation, Op, Prewrite, ReadAt, Reply},
-        direct,
-    },
+use client::txn::{
+    Command, TxnResponse,
+    command::{LockKeys, Mutation, Op, Prewrite, ReadAt, Reply},
+    direct,
 };
 use engine::Snapshot;
 use storage::{
@@ -129,8 +126,7 @@ impl Store<'_> {
                 self.storage.commit_bounds().raise(at.version, min_commit_ts);
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
                     let pairs = read_flushed(snapshot, read.version, &keys)?.into_iter();
-                    let pairs = pairs.map(|pair| Pair { key: pair.key, value: pair.value });
-                    Ok(TxnResponse::ok(Reply::Pairs(pairs.collect())))
+                    Ok(TxnResponse::ok(Reply::Pairs(pairs.map(direct::versioned).collect())))
                 };
                 self.read(ReadTarget::Keys(&keys), &at, read).await
             }
@@ -203,6 +199,12 @@ impl Store<'_> {
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                     let range = range.intersect(&user_range(region));
                     direct::scan(read, snapshot, &range, limit, keys_only, direction)
+                };
+                self.read(ReadTarget::Range(&range), &at, read).await
+            }
+            Command::Count { range, at } => {
+                let read = |read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
+                    direct::count(read, snapshot, &range.intersect(&user_range(region)))
                 };
                 self.read(ReadTarget::Range(&range), &at, read).await
             }
@@ -349,6 +351,22 @@ impl Store<'_> {
             ignores_later_ingests: self.is_backup,
             ..Read::at(at.version)
         };
+        match self.read_once(target, read_options, &read).await {
+            Err(storage::Error::NeedsTimestamp) => {
+                count("txn_latest_reads_repeated");
+                let now = self.storage.current_ts().await?;
+                self.read_once(target, read_options.repeated_at(now), &read).await
+            }
+            result => result,
+        }
+    }
+
+    async fn read_once(
+        &self,
+        target: ReadTarget<'_>,
+        read_options: Read<'_>,
+        read: impl Fn(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
+    ) -> storage::Result<TxnResponse> {
         let view = match self.storage.txn_view(self.context, target, &read_options).await? {
             Ok(view) => view,
             Err(error) => return Ok(to_response(Err(error), |response| response)),
@@ -360,7 +378,8 @@ impl Store<'_> {
 
         // As in the server, a read that moves takes a new snapshot if it has relied on the lease.
         types::marks::pause!("a moved read waits for its thread");
-        let again = || self.storage.txn_view_again(self.context, target.span(), at.version);
+        let again =
+            || self.storage.txn_view_again(self.context, target.span(), read_options.version);
         let view = match view.is_leased().then(again) {
             None => Ok(view),
             Some(Err(storage::Error::LeaseExpired)) => {

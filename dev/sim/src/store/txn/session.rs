@@ -1,15 +1,16 @@
 //! An application-level API for one transaction. It records the transaction's reads, writes and
 //! outcome for the checker.
 
-use std::{cell::RefCell, num::NonZeroU64, rc::Rc};
+use std::{cell::RefCell, num::NonZeroU64, rc::Rc, time::Duration};
 
 use check::{append, history};
 use client::{
-    Direction, Error, Pair, Result,
+    Direction, Error, Pair, Result, VersionedPair,
     txn::{
-        Command, Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction,
+        Command, Commit, CommitMode, Counting, Expiry, HeartBeat, Lock, Locking, Lookup,
+        Transaction,
         command::{Prewrite, Reply},
-        lock::LockIntent,
+        lock::{self, LockIntent},
         read,
     },
 };
@@ -17,7 +18,9 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use super::{
     client::Client,
+    deadlines::LatestRead,
     extension::Extension,
+    feed::scratch::is_scratch,
     jobs::JobLog,
     port::{self, Sender},
 };
@@ -40,6 +43,15 @@ pub(super) struct Record {
     pub(super) writes: Vec<(Bytes, Option<Bytes>)>,
     /// The flushed writes that the transaction read back, as (last flushed value, value read).
     pub(super) flushed_reads: Vec<(Bytes, Bytes)>,
+    /// The pairs that the stores returned for reads and locks, with their versions and deadlines.
+    pub(super) seen: Vec<VersionedPair>,
+    /// The counts at the start timestamp.
+    pub(super) counts: Vec<(KeyRange, u64)>,
+    /// The expiry of each put.
+    pub(super) expiries: Vec<(Bytes, Expiry)>,
+    /// The inserted keys, and the one for which the commit failed.
+    pub(super) inserts: Vec<Bytes>,
+    pub(super) existing_key: Option<Bytes>,
     pub(super) outcome: TxnOutcome,
 }
 
@@ -80,6 +92,7 @@ pub(super) struct Recorder {
     pub(super) registers: Vec<history::History>,
     /// The results of TiDB's long-running jobs.
     pub(super) jobs: JobLog,
+    pub(super) latest_reads: Vec<LatestRead>,
     logical_clock: u64,
 }
 
@@ -172,10 +185,26 @@ impl Session {
         note(&mut self.recorder.borrow_mut().records[self.number]);
     }
 
-    async fn read(&self, command: Command) -> Result<Vec<Pair>> {
+    async fn read(&self, command: Command) -> Result<Vec<VersionedPair>> {
         let pairs = self.client.read(command.clone()).await?;
         self.core.on_read(&command, &pairs);
+        self.record_seen(&pairs);
         Ok(pairs)
+    }
+
+    fn record_seen(&self, pairs: &[VersionedPair]) {
+        let pairs = pairs.iter().filter(|pair| !is_scratch(&pair.key));
+        self.update_record(|record| record.seen.extend(pairs.cloned()));
+    }
+
+    /// Counts the keys of a range in which the transaction has written nothing.
+    pub(super) async fn count(&mut self, range: &KeyRange) -> Result<()> {
+        let (command, written) = self.core.count(range);
+        assert!(written.is_none(), "the checker expects no buffered writes in {range:?}");
+        let counting = Counting::new(command, self.client.timeout(), self.client.seed());
+        let counted = self.core.on_counted(range, self.client.drive(counting).await?, &[]);
+        self.update_record(|record| record.counts.push((range.clone(), counted)));
+        Ok(())
     }
 
     /// Scans a range.
@@ -188,14 +217,14 @@ impl Session {
     ) -> Result<Vec<Pair>> {
         let command = self.core.scan(range, limit, direction, keys_only);
         let pairs = self.read(command.clone()).await?;
-        self.update_record(|record| record.scans.push((command, pairs.clone())));
-        Ok(self.core.merge_scan(pairs, range, limit, direction, keys_only))
+        self.update_record(|record| record.scans.push((command, plain(pairs.clone()))));
+        Ok(plain(self.core.merge_scan(pairs, range, limit, direction, keys_only)))
     }
 
     /// Reads a key.
     pub(super) async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let command = match self.core.get(key) {
-            Lookup::Known(value) => return Ok(value),
+            Lookup::Known(pair) => return Ok(pair.map(|pair| pair.value)),
             Lookup::Ask(command) => command,
         };
         let value = self.read(command).await?.pop().map(|pair| pair.value);
@@ -211,7 +240,7 @@ impl Session {
             let value = |key: &Bytes| {
                 pairs.iter().find(|pair| pair.key == *key).map(|pair| pair.value.clone())
             };
-            let known = |key: &Bytes| found.iter().any(|pair: &Pair| pair.key == *key);
+            let known = |key: &Bytes| found.iter().any(|pair: &VersionedPair| pair.key == *key);
             let reads = keys.iter().filter(|key| !known(key)).map(|key| (key.clone(), value(key)));
             self.update_record(|record| record.reads.extend(reads));
             found.extend(pairs);
@@ -248,18 +277,81 @@ impl Session {
 
     /// Sets the value of a key. `None` deletes the key.
     pub(super) async fn write(&mut self, key: &Bytes, value: Option<Bytes>) -> Result<()> {
-        if self.core.locking() == Locking::Pessimistic {
-            self.lock(key, LockIntent::Nothing, Extension::None).await?;
+        match value {
+            Some(value) => self.put_expiring(key, value, Expiry::Never).await,
+            None => {
+                self.lock_for_write(key).await?;
+                self.core.delete(key.clone());
+                self.record_write(key, None);
+                Ok(())
+            }
         }
-        match &value {
-            Some(value) => self.core.put(key.clone(), value.clone()),
-            None => self.core.delete(key.clone()),
+    }
+
+    pub(super) async fn put_expiring(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        expiry: Expiry,
+    ) -> Result<()> {
+        self.lock_for_write(key).await?;
+        self.core.put_expiring(key.clone(), value.clone(), expiry)?;
+        self.record_write(key, Some((value, expiry)));
+        Ok(())
+    }
+
+    /// Inserts a key. The transaction must be optimistic.
+    pub(super) fn insert(&mut self, key: &Bytes, value: Bytes, expiry: Expiry) -> Result<()> {
+        self.core.insert_expiring(key.clone(), value.clone(), expiry)?;
+        self.record_write(key, Some((value, expiry)));
+        self.update_record(|record| record.inserts.push(key.clone()));
+        Ok(())
+    }
+
+    /// Adds to a counter that the transaction has not written yet. The record gets the sum and the
+    /// expiry that the lock's value calls for, and not those that the client has buffered.
+    pub(super) async fn add(
+        &mut self,
+        key: &Bytes,
+        delta: i64,
+        ttl: Option<Duration>,
+    ) -> Result<()> {
+        if let Some(plan) = self.core.add_plan(key) {
+            self.run_lock(key, plan, Extension::None).await?;
         }
+        let old = self.core.locked_pair(key).expect("the lock should have read the counter");
+        self.core.add(key.clone(), delta, ttl)?;
+
+        let (before, expiry) = match old {
+            None => (0, ttl.map_or(Expiry::Never, Expiry::After)),
+            Some(old) => {
+                let number = String::from_utf8_lossy(&old.value).parse::<i64>();
+                (
+                    number.expect("a counter should be a number"),
+                    old.deadline.map_or(Expiry::Never, Expiry::At),
+                )
+            }
+        };
+        count("txn_adds");
+        self.record_write(key, Some(((before + delta).to_string().into(), expiry)));
+        Ok(())
+    }
+
+    async fn lock_for_write(&mut self, key: &Bytes) -> Result<()> {
+        match self.core.locking() {
+            Locking::Optimistic => Ok(()),
+            Locking::Pessimistic => self.lock(key, LockIntent::Nothing, Extension::None).await,
+        }
+    }
+
+    fn record_write(&self, key: &Bytes, put: Option<(Bytes, Expiry)>) {
+        let (value, expiry) = put.unzip();
         self.update_record(|record| {
             record.writes.retain(|(written, _)| written != key);
             record.writes.push((key.clone(), value));
+            record.expiries.retain(|(written, _)| written != key);
+            record.expiries.extend(expiry.map(|expiry| (key.clone(), expiry)));
         });
-        Ok(())
     }
 
     /// Runs `heartbeat` until the guard is dropped.
@@ -278,7 +370,17 @@ impl Session {
         lock_mode: LockIntent,
         extension: Extension,
     ) -> Result<()> {
-        let Some(mut plan) = self.core.lock_plan([key.clone()], lock_mode) else { return Ok(()) };
+        let Some(plan) = self.core.lock_plan([key.clone()], lock_mode) else { return Ok(()) };
+        self.run_lock(key, plan, extension).await
+    }
+
+    async fn run_lock(
+        &mut self,
+        key: &Bytes,
+        mut plan: lock::Plan,
+        extension: Extension,
+    ) -> Result<()> {
+        let lock_mode = plan.wish;
         plan.ttl = self.client.ttl();
         let timeout = self.client.timeout();
         let seed = self.client.seed();
@@ -294,6 +396,9 @@ impl Session {
         }
 
         let for_update_ts = locked.for_update_ts;
+        if lock_mode == LockIntent::Values {
+            self.record_seen(&locked.pairs);
+        }
         self.core.on_locked(plan, locked);
         let value =
             (lock_mode == LockIntent::Values).then(|| self.core.locked_value(key).flatten());
@@ -317,6 +422,7 @@ impl Session {
             for_update_ts: TimeStamp::ZERO,
             ttl_ms: self.client.ttl().as_millis() as u64,
             min_commit_ts: TimeStamp::ZERO,
+            max_commit_ts: TimeStamp::ZERO,
             mode: CommitMode::TwoPhase,
             secondaries: Vec::new(),
             is_retry: false,
@@ -383,6 +489,14 @@ impl Session {
                 count("txn_validation_failures");
                 TxnOutcome::Aborted
             }
+            Err(Error::DeadlinePassed { .. }) => {
+                count("txn_deadline_failures");
+                TxnOutcome::Aborted
+            }
+            Err(Error::KeyExists { key }) => {
+                self.update_record(|record| record.existing_key = Some(key.clone()));
+                TxnOutcome::Aborted
+            }
             Err(_) => TxnOutcome::Aborted,
         };
         self.update_record(|record| record.outcome = outcome);
@@ -408,6 +522,10 @@ impl Session {
 /// Returns the extension for the flush with this index. Generations start at 1.
 fn flush_extension(index: usize) -> Extension {
     Extension::Flush(NonZeroU64::MIN.saturating_add(index as u64))
+}
+
+fn plain(pairs: Vec<VersionedPair>) -> Vec<Pair> {
+    pairs.into_iter().map(Pair::from).collect()
 }
 
 fn keys_of(flush: &Prewrite) -> Vec<Bytes> {

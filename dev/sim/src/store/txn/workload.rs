@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `bank.rs` | Transfers money between accounts, also in pipelined transactions. | The total balance is constant. |
 //! | `booking.rs` | Books a room unless a scan finds it full. | Validation prevents phantoms. |
+//! | `expiring.rs` | Writes logins, leases and counters with TTLs. | A deadline acts as a deletion, also for conflicts. |
 //! | `lists.rs` | Reads and appends to lists. | Snapshot isolation or serializability ([`check::append`]). |
 //! | `references.rs` | Reads accounts under shared locks. | The accounts stay unchanged until the commit. |
 //! | `registers.rs` | Reads, writes and swaps single keys. | Linearizability ([`check::history`]). |
@@ -15,6 +16,7 @@
 
 pub(super) mod bank;
 pub(super) mod booking;
+mod expiring;
 pub(super) mod lists;
 mod references;
 mod registers;
@@ -56,6 +58,8 @@ pub(super) struct Keys {
     rooms: Vec<booking::Room>,
     /// The keys that the reports workload writes, in a run with serializable transactions.
     reports: Vec<Bytes>,
+    /// The keys with TTLs, in a run with expiry.
+    expiring: expiring::ExpiringKeys,
 }
 
 impl Keys {
@@ -90,6 +94,7 @@ impl Keys {
             index,
             rooms: Vec::new(),
             reports: Vec::new(),
+            expiring: expiring::ExpiringKeys::default(),
         };
 
         if options.has_serializable_txns {
@@ -104,7 +109,16 @@ impl Keys {
                 .collect();
             keys.reports = pick_keys(3, 'o');
         }
+        if options.has_expiry {
+            keys.expiring.prefixes = pick_keys(2, 'e');
+            keys.expiring.counters = pick_keys(2, 'c');
+        }
         keys
+    }
+
+    /// Returns whether the run has the workloads with TTLs.
+    pub(super) fn has_expiry(&self) -> bool {
+        !self.expiring.prefixes.is_empty()
     }
 
     /// Returns whether the run has the serializable workloads.
@@ -137,6 +151,7 @@ impl Keys {
         let people = self.pairs.iter().flat_map(|pair| &pair.people);
         let others = self.lists.iter().chain(&self.registers).chain(&self.rows);
         let keys = self.accounts.iter().chain(others).chain(people).chain(&self.reports).cloned();
+        let keys = keys.chain(self.expiring.logins()).chain(self.expiring.counters.iter().cloned());
         keys.chain(self.rooms.iter().flat_map(booking::Room::seats)).collect()
     }
 }
@@ -150,6 +165,11 @@ pub(super) async fn run(
 ) {
     loop {
         client.think().await;
+        if keys.has_expiry() && client.chance(0.7) {
+            let _ = expiring::random_txn(&client, &keys, &recorder).await;
+            continue;
+        }
+
         let kinds = if keys.has_serializable_txns() { 28 } else { 14 };
         let kind = client.rng().range(0..kinds);
         // Errors can be ignored, because the checker uses the recorded outcomes.

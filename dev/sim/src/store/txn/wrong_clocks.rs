@@ -2,7 +2,7 @@
 //!
 //! The machine's clock jumps by minutes or hours. Each store polls the scheduler for the time, as the
 //! server does, and uses its [`ClusterClock`] to set and to judge deadlines. No deadline may pass
-//! early. The simulated stores hold no TTLs, so this module keeps the deadlines in their place.
+//! early. The simulated stores hold no raw keys with TTLs, so this module keeps the deadlines in their place.
 //!
 //! The client reads at timestamps from its own clock. If that hid an acknowledged write, the checks
 //! of the other clients' histories would fail.
@@ -34,6 +34,7 @@ use crate::{
 
 /// The share of the seeds in safety mode that have wrong clocks.
 const PROBABILITY: f64 = 0.2;
+const PROBABILITY_WITH_EXPIRY: f64 = 0.5;
 
 /// The probability per second that the wrong clock jumps.
 const JUMP_PROBABILITY: f64 = 0.15;
@@ -82,10 +83,11 @@ impl WrongClocks {
         let mut rng = root.stream("wrong clocks");
         let machines = swarm.machines + options.schedulers;
         let is_special = options.sickness.is_some()
-            || settings.has_feeds
+            || (settings.has_feeds && !settings.has_expiry)
             || settings.has_idle_periods
             || settings.has_stale_leaders;
-        if is_special || machines < 3 || !rng.chance(PROBABILITY) {
+        let probability = if settings.has_expiry { PROBABILITY_WITH_EXPIRY } else { PROBABILITY };
+        if is_special || machines < 3 || !rng.chance(probability) {
             return None;
         }
 

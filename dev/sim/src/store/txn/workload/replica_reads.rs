@@ -1,4 +1,4 @@
-//! A read-only workload over the bank accounts. It uses either stale reads or follower reads. Any
+//! A read-only workload over accounts and logins. It uses either stale reads or follower reads. Any
 //! replica that has caught up far enough can serve a stale read. For a follower read, the replica
 //! first gets a read index from the leader.
 
@@ -44,7 +44,7 @@ pub(super) async fn read_accounts(
         record = Record { start_ts, ..Record::default() };
     }
 
-    let mut remaining = keys.accounts.clone();
+    let mut remaining = [keys.accounts.clone(), keys.expiring.logins()].concat();
     shuffle(&mut client.rng(), &mut remaining);
     let mut failures = 0;
     while let Some(key) = remaining.last()
