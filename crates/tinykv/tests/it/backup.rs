@@ -1,7 +1,9 @@
 //! Tests for backing up live clusters and restoring the backups into new ones.
 #![cfg(feature = "cli")]
 
+pub(crate) mod deadlines;
 mod defaults;
+pub(crate) mod key_modes;
 mod large_values;
 
 use std::{

@@ -40,7 +40,7 @@ async fn keyspaces_are_restored_by_name() {
     let (source, client) = cluster(ApiMode::V2).await;
     for (id, name) in [(1, "payroll"), (2, "shop")] {
         client.create_keyspace(&Keyspace::new(id, name)).await.unwrap();
-        tinykv(&source, &["put", "raw", name, "--keyspace", name]);
+        tinykv(&source, &["put", "raw", name, "--keyspace", name, "--raw"]);
         tinykv(&source, &["put", "txn", name, "--keyspace", name, "--txn"]);
     }
     assert_eq!(scan(&source, &[]), "");
@@ -52,9 +52,9 @@ async fn keyspaces_are_restored_by_name() {
     for (id, name) in [(1, "shop"), (2, "other")] {
         client.create_keyspace(&Keyspace::new(id, name)).await.unwrap();
     }
-    tinykv(&target, &["put", "raw", "other", "--keyspace", "other"]);
+    tinykv(&target, &["put", "raw", "other", "--keyspace", "other", "--raw"]);
     tinykv(&target, &["restore", dir, "--keyspace", "shop", "--prefix", "raw", "--to", "copy"]);
-    assert_eq!(scan(&target, &["--keyspace", "shop"]), "copy\tshop\n");
+    assert_eq!(scan(&target, &["--raw", "--keyspace", "shop"]), "copy\tshop\n");
     assert!(failure(&target, &["scan", "--keyspace", "payroll"]).contains("does not exist"));
     let (code, _, stderr) = run(&target, &["restore", dir, "--overwrite", "--yes"], b"");
     assert!(code == Some(0) && stderr.contains("left unchanged: other"), "{stderr}");
@@ -68,9 +68,9 @@ async fn keyspaces_are_restored_by_name() {
         run(&target, &["import", "--raw", "--keyspace", "other"], export.as_bytes()).0,
         Some(0)
     );
-    tinykv(&target, &["delete", "raw", "--keyspace", "shop"]);
+    tinykv(&target, &["delete", "raw", "--keyspace", "shop", "--raw"]);
     assert_eq!(scan(&target, &["--raw", "--keyspace", "shop"]), "");
-    assert_eq!(scan(&target, &["--keyspace", "other"]), "raw\tshop\n");
+    assert_eq!(scan(&target, &["--raw", "--keyspace", "other"]), "raw\tshop\n");
 
     let (v1, _) = cluster(ApiMode::V1).await;
     assert!(failure(&v1, &["restore", dir]).contains("--keyspace NAME"));

@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod processes;
+mod transfers;
 
 use std::{
     collections::BTreeSet,
@@ -201,7 +202,9 @@ fn backups_and_exports_restore() {
             ("import", "v1.jsonl", ApiMode::V1, &["v1"]),
         ] {
             let cluster = start(Cluster::builder().api(api));
-            tinykv(&cluster, &[command, &sample.path(entry)]);
+            // A file does not say which kind of key it holds.
+            let flags: &[&str] = if command == "import" { &["--raw"] } else { &[] };
+            tinykv(&cluster, &[&[command, &sample.path(entry)], flags].concat());
             sample.assert_data(&cluster, scans);
         }
     }

@@ -91,7 +91,7 @@ async fn copy_keeps_ttls_and_column_families_and_matches_keyspaces_by_name() {
     to.create_keyspace(&Keyspace::new(1, "other")).await.unwrap();
     tinykv(&target, &["put", "k", "kept", "--keyspace", "other"]);
     tinykv(&source, &["put", "k", "txn", "--keyspace", "shop", "--txn"]);
-    tinykv(&source, &["put", "k", "raw", "--keyspace", "shop", "--ttl", "5000s"]);
+    tinykv(&source, &["put", "k", "raw", "--keyspace", "shop", "--ttl", "5000s", "--raw"]);
     from.raw().with_cf(Cf::Lock).put("k", "").await.unwrap();
 
     copy(&source, &target, "--keyspace typo", 2, "the source has no keyspace typo");

@@ -8,9 +8,11 @@ use tinykv::{ApiMode, Cluster};
 use types::KeyRange;
 
 use crate::{
-    backup::{run, tinykv},
+    backup::{
+        deadlines::{assert_deadlines, distant, put_until},
+        run, tinykv,
+    },
     embedded::Patient,
-    key_mode::without_notice,
 };
 
 const IMPORT_CSV: [&str; 3] = ["import", "--format", "csv"];
@@ -46,16 +48,45 @@ async fn export_and_import_round_trip_exactly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expiry_in_the_past_or_in_seconds_erases_no_key() {
-    let cluster = Cluster::builder().api(ApiMode::V1Ttl).start().await.unwrap();
-    tinykv(&cluster, &["put", "token", "live"]);
+async fn transactional_keys_keep_their_deadlines_and_need_no_flag() {
+    let from = Cluster::builder().start().await.unwrap();
+    let expected = [("lease", distant(1)), ("plain", None)];
+    for (key, deadline) in expected {
+        put_until(&from.patient_client().await, key, deadline).await;
+    }
 
-    let seconds = b"key,value,expires\ntoken,new,4000000000\n";
-    let (code, _, stderr) = run(&cluster, &IMPORT_CSV, seconds);
-    assert!(code == Some(2) && stderr.contains("standard input:2: "), "{stderr}");
-    let old = b"key,value,expire_at_ms\ntoken,old,1500000000000\nother,1,\n";
-    assert_eq!(run(&cluster, &IMPORT_CSV, old).1, "1 key imported, 1 expired key skipped\n");
-    assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "other\t1\ntoken\tlive\n");
+    for format in ["csv", "jsonl"] {
+        let export = tinykv(&from, &["export", "--format", format]);
+        let to = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
+        let import = |flags: &[&str]| {
+            run(&to, &[&["import", "--format", format], flags].concat(), export.as_bytes())
+        };
+        assert_eq!(import(&[]), (Some(0), "2 keys imported\n".to_owned(), String::new()));
+        let client = to.patient_client().await;
+        assert_deadlines(&client, &expected).await;
+
+        // The same file also makes raw keys. Both commands then need to be told the kind.
+        assert_eq!(import(&["--raw"]).0, Some(0));
+        assert!(matches!(client.raw().ttl("lease").await.unwrap(), TimeToLive::Seconds(_)));
+        for (_, _, stderr) in [import(&[]), run(&to, &["export"], b"")] {
+            assert!(stderr.contains("TK4101"), "{stderr}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiry_in_the_past_or_in_seconds_erases_no_key() {
+    for api in [ApiMode::V1Ttl, ApiMode::V1] {
+        let cluster = Cluster::builder().api(api).start().await.unwrap();
+        tinykv(&cluster, &["put", "token", "live"]);
+
+        let seconds = b"key,value,expires\ntoken,new,4000000000\n";
+        let (code, _, stderr) = run(&cluster, &IMPORT_CSV, seconds);
+        assert!(code == Some(2) && stderr.contains("standard input:2: "), "{stderr}");
+        let old = b"key,value,expire_at_ms\ntoken,old,1500000000000\nother,1,\n";
+        assert_eq!(run(&cluster, &IMPORT_CSV, old).1, "1 key imported, 1 expired key skipped\n");
+        assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "other\t1\ntoken\tlive\n");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,9 +99,9 @@ async fn import_accepts_scan_output_and_reports_bad_line() {
     assert_eq!((code, out.as_str()), (Some(2), ""));
     assert!(stderr.contains("standard input:2: the object has no field value"), "{stderr}");
     assert!(stderr.contains("1 key before it"), "{stderr}");
-    let expiring = b"{\"key\":\"c\",\"value\":\"1\",\"expire_at_ms\":9000000000000}\n";
+    let expiring = b"{\"key\":\"c\",\"value\":\"1\",\"expire_at_ms\":9000000000000000}\n";
     let (code, _, stderr) = run(&cluster, &["import"], expiring);
-    assert!(code == Some(7) && stderr.contains("transactional keys never expire"), "{stderr}");
+    assert!(code == Some(2) && stderr.contains("after the year 3084"), "{stderr}");
     assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "a\t1\nb\t1\n");
 }
 
@@ -82,16 +113,18 @@ async fn import_accepts_spreadsheet_and_reports_rejected_row() {
         run(&cluster, &["import", "--format", "csv", "--encoding", "windows-1252"], sheet);
     assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warnings}");
     assert_eq!(
-        (tinykv(&cluster, &["get", "Zoë"]), without_notice(&warnings)),
+        (tinykv(&cluster, &["get", "Zoë"]), warnings),
         ("C:\\new\n".to_owned(), String::new())
     );
 
+    let cluster = Cluster::builder().start().await.unwrap();
     let long = format!("{},1,", "k".repeat(10_000));
     for (row, reason) in
         [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,9000000000000", "no TTLs")]
     {
         let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
-        let (_, _, stderr) = run(&cluster, &IMPORT_CSV, text.as_bytes());
+        let (_, _, stderr) =
+            run(&cluster, &[&IMPORT_CSV[..], &["--raw"]].concat(), text.as_bytes());
         assert!(stderr.contains("standard input:3: ") && stderr.contains(reason), "{stderr}");
     }
 }

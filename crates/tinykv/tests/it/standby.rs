@@ -1,6 +1,7 @@
 //! Tests of standby clusters: the replay, the write fence and the promotion.
 #![cfg(feature = "cli")]
 
+mod deadlines;
 mod fence;
 mod readers;
 
@@ -16,13 +17,15 @@ use tempfile::TempDir;
 use testkit::eventually;
 use tinykv::{ApiMode, Cluster};
 use types::{
-    Code, KeyRange, TimeStamp,
+    Code, KeyMode, KeyRange, TimeStamp,
     standby::{Phase, Standby},
     sync::Mutex,
 };
 
 use crate::{
-    backup::{local_repository, numbered, put_all, run, take_backup, tinykv},
+    backup::{
+        key_modes::default_key_modes, local_repository, numbered, put_all, run, take_backup, tinykv,
+    },
     embedded::Patient,
 };
 
@@ -363,9 +366,12 @@ async fn standby_mirrors_keyspaces_and_collects_their_garbage() {
     let mut archive = Keyspace::new(3, "archive");
     archive.state = client::KeyspaceState::Disabled;
     sites.source.create_keyspace(&archive).await.unwrap();
+    sites.source.set_default_key_mode("DEFAULT", KeyMode::Raw).await.unwrap();
     sites.write(1, "base").await;
     sites.replay().await;
+    assert_eq!(default_key_modes(&sites.target).await, [KeyMode::Raw, KeyMode::Txn]);
 
+    sites.source.set_default_key_mode("DEFAULT", KeyMode::Txn).await.unwrap();
     let mut shop = Keyspace::new(7, "shop");
     shop.config.insert("gc_management_type".into(), "keyspace_level".into());
     archive.state = client::KeyspaceState::Enabled;
@@ -378,7 +384,8 @@ async fn standby_mirrors_keyspaces_and_collects_their_garbage() {
     sites.back_up().await;
     assert!(!has_loaded(&sites.replay().await));
 
-    assert_eq!(sites.target.keyspaces().await.unwrap()[1..], keyspaces);
+    assert_eq!(sites.target.keyspaces().await.unwrap()[1..], keyspaces.map(|it| it.for_copy()));
+    assert_eq!(default_key_modes(&sites.target).await, [KeyMode::Txn, KeyMode::Raw, KeyMode::Raw]);
     let shop = sites.target.with_keyspace("shop").await.unwrap();
     assert_eq!(scan(&shop, shop.timestamp().await.unwrap()).await.len(), 3);
     let raw = sites.target.raw();

@@ -10,7 +10,7 @@ use super::{cluster, local_repository, restore_newest, take_backup, tinykv};
 use crate::standby::Sites;
 
 /// Commits a pair as an earlier release would have accepted it from any client.
-async fn put(client: &Client, key: impl Into<Bytes>, value_bytes: usize) {
+async fn put(client: &Client, key: impl AsRef<[u8]>, value_bytes: usize) {
     let mut txn = client.for_bulk_work().txn().begin().await.unwrap();
     txn.put(key, vec![7; value_bytes]).await.unwrap();
     txn.commit().await.unwrap();
