@@ -31,10 +31,10 @@ fn keys_with_one_ttl_share_a_deadline_despite_retries() {
 
         let mut txn = begin(&mut cluster, Locking::Optimistic, mode);
         for key in KEYS {
-            txn.put_expiring(key.into(), "new".into(), Expiry::After(5 * SECOND)).unwrap();
+            txn.put_expiring(key.into(), "new".into(), Expiry::After(30 * SECOND)).unwrap();
         }
         cluster.now += 60 * SECOND;
-        let expected = Deadline::after(cluster.next_timestamp(), 5 * SECOND).unwrap();
+        let expected = Deadline::after(cluster.next_timestamp(), 30 * SECOND).unwrap();
         cluster.faults = [Fault::ResponseLost].into();
         let version = must_commit(&mut cluster, &txn);
 
