@@ -1,7 +1,7 @@
 //! Test helpers that start an in-process cluster and talk to it over plain gRPC and HTTP, as
 //! third-party clients do.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, scheduler::Scheduler};
 use futures_util::future::LocalBoxFuture;
@@ -10,7 +10,13 @@ use proto::{
     pdpb::{self, pd_client::PdClient},
     tikvpb::tikv_client::TikvClient,
 };
-use server::{Config, Roles, Server, config::EngineKind};
+use runtime::real::RealFs;
+use scheduler::{LogPosition, Record};
+use server::{
+    Config, Roles, Server,
+    config::{EngineKind, scheduler_dir, store_dir},
+};
+use storage::identity;
 use testkit::eventually;
 use testkit::{
     http::http,
@@ -18,7 +24,7 @@ use testkit::{
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use types::{ApiMode, Bytes, key};
+use types::{ApiMode, Bytes, FeatureLevel, key};
 
 /// The time after which a test gives up. It is long enough for a whole workload on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -55,6 +61,39 @@ pub(crate) fn cluster_with(
     change(&mut config);
     // This function is compiled for each caller, so the work is in one that is not generic.
     Box::pin(start(config))
+}
+
+/// Returns a change for [`cluster_with`] that keeps the cluster's data in `dir`.
+pub(crate) fn on_disk(dir: &Path) -> impl FnOnce(&mut Config) {
+    |config| {
+        config.node.data_dir = dir.to_owned();
+        config.storage.engine = EngineKind::Lsm;
+    }
+}
+
+/// Returns the data directory of an empty cluster at the oldest feature level. A new cluster gets the
+/// newest level from its first store, so this lowers the level in a stopped one.
+pub(crate) async fn dir_before_upgrade(api: ApiMode) -> tempfile::TempDir {
+    let data = tempfile::tempdir().unwrap();
+    cluster_with(api, on_disk(data.path())).await.shutdown(TIMEOUT).await;
+
+    let dir = store_dir(data.path(), 0).join("engine");
+    let open = async || engine::open(engine::Kind::Lsm, &dir, &Default::default());
+    let engine = eventually("the store has closed its engine", open, Result::is_ok).await.unwrap();
+    let mut registration = identity::load_registration_state(&*engine).unwrap().unwrap();
+    registration.level = FeatureLevel::OLDEST;
+    identity::save_registration_state(&*engine, &registration).unwrap();
+
+    let dir = scheduler_dir(data.path(), 0);
+    let state = scheduler_group::read_state(&RealFs, &dir, &Default::default()).unwrap();
+    let mut records = state.snapshot();
+    records.retain(|record| !matches!(record, Record::LevelRaised(_)));
+    records.push(Record::LevelRaised(FeatureLevel::OLDEST));
+    let position = LogPosition(records.len() as u64);
+    let state = scheduler::Scheduler::recover(records, position).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+    scheduler_group::create(Arc::new(RealFs), &dir, &state, &Default::default()).unwrap();
+    data
 }
 
 fn in_memory(api: ApiMode) -> Config {

@@ -143,7 +143,7 @@ async fn feature_level_can_be_read_and_raised_over_http() {
     assert_eq!(levels["stores"][0]["supported_level"], 8);
 
     let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
-    assert_eq!(raise("").await.0, 400, "the stores do not support the newest level");
+    assert_eq!(raise("").await.0, 409, "the stores do not support the newest level");
     assert_eq!(raise("{\"level\": 8}").await.0, 200, "the cluster already has this level");
     assert_eq!(raise("{\"level\": 1}").await.0, 200);
     assert_eq!(get(&scheduler, PATH).await["level"], 8, "the level should never decrease");

@@ -1,21 +1,19 @@
 //! Tests of transactional keys with deadlines, as TiKV's clients and tinykv's own read them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use proto::kvrpcpb::{
     BatchGetRequest, KvPair, Mutation, MvccGetByKeyRequest, Op, PessimisticLockRequest,
     PessimisticLockWakeUpMode, ScanRequest, ScanResponse,
 };
-use runtime::real::RealFs;
-use scheduler::{LogPosition, Record, Scheduler};
-use server::{Config, Server, config::scheduler_dir};
+use server::Server;
 use testkit::{
     http::http,
     wire::{self, Txn, mutation},
 };
-use types::{ApiMode, ClusterId, FeatureLevel, timestamp::LOGICAL_BITS};
+use types::{ApiMode, timestamp::LOGICAL_BITS};
 
-use crate::common::{cluster, cluster_with, txn_at};
+use crate::common::{cluster, cluster_with, dir_before_upgrade, on_disk, txn_at};
 
 /// A deadline that has long passed, and one in the year 2286.
 const PAST: u64 = 5 << LOGICAL_BITS;
@@ -153,19 +151,8 @@ async fn older_backup_or_copy_fails_instead_of_dropping_a_deadline() {
 
 #[tokio::test]
 async fn deadline_needs_the_feature_level_and_works_as_soon_as_it_is_raised() {
-    let records = [
-        Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V1 },
-        Record::LevelRaised(FeatureLevel::OLDEST),
-    ];
-    let state = Scheduler::recover(records, LogPosition(2)).unwrap();
-    let data = tempfile::tempdir().unwrap();
-    let dir = scheduler_dir(data.path(), 0);
-    scheduler_group::create(Arc::new(RealFs), &dir, &state, &Default::default()).unwrap();
-    let on_disk = |config: &mut Config| {
-        config.node.data_dir = data.path().to_owned();
-        config.storage.engine = Config::default().storage.engine;
-    };
-    let server = cluster_with(ApiMode::V1, on_disk).await;
+    let data = dir_before_upgrade(ApiMode::V1).await;
+    let server = cluster_with(ApiMode::V1, on_disk(data.path())).await;
     let mut txn = txn_at(&server, b"a").await;
 
     let puts = vec![put_until("a", 0), put_until("b", FUTURE)];

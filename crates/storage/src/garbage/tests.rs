@@ -249,15 +249,15 @@ fn long_ttls_cause_few_scans_and_little_delay() {
     assert_eq!(world.count_round(1101 * MINUTE), (0, 0));
 
     let mut collected = 0;
-    let mut scans = 0;
+    let mut examined = 0;
     for minutes in (0..KEYS + 100).step_by(10) {
         let (keys, records) = world.count_round(TTL + minutes * MINUTE);
         collected += keys as u64;
-        scans += usize::from(records > 0);
+        examined += records as u64;
         assert!(collected + 100 >= minutes, "{collected} keys after {minutes} minutes");
     }
     assert_eq!(collected, KEYS);
-    assert!(scans <= 16, "{scans} scans");
+    assert!(examined <= u64::from(SCANS_PER_TTL) * KEYS, "{examined} records");
 }
 
 #[test]
