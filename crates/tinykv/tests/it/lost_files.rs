@@ -140,10 +140,11 @@ fn expect_report(pattern: &str, damage: Damage) {
 }
 
 /// Starts a node that has one key in an open SST, and one only in its Raft log.
+/// Writes raw keys, because short transactional values leave the column family `default` empty.
 fn start_with_data(dir: &Path) -> (Running, String) {
     assert_eq!(run(dir, "key new key").0, 0);
     let (node, endpoint) = start(dir, FLAGS);
-    assert_eq!(run(dir, &format!("put a first -e {endpoint}")).0, 0);
+    assert_eq!(run(dir, &format!("put --raw a first -e {endpoint}")).0, 0);
     node.stop();
 
     let (node, endpoint) = start(dir, FLAGS);
