@@ -1,6 +1,7 @@
 //! Opens the data and restores the backups of every release. See tests/compat/README.md.
 #![cfg(feature = "cli")]
 
+mod json_api;
 mod processes;
 mod transfers;
 

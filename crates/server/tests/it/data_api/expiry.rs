@@ -1,12 +1,6 @@
 //! Tests of transactional keys with a TTL.
 
-use std::sync::Arc;
-
-use runtime::real::RealFs;
-use scheduler::{LogPosition, Record, Scheduler};
-use server::config::scheduler_dir;
 use testkit::eventually;
-use types::{ClusterId, FeatureLevel};
 
 use super::*;
 
@@ -91,37 +85,4 @@ async fn write_that_compares_a_lease_never_commits_after_its_deadline() {
             return;
         }
     }
-}
-
-#[tokio::test]
-async fn unfinished_upgrade_rejects_ttls_and_keeps_cursors_plain() {
-    let created = Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V1 };
-    let records = [created, Record::LevelRaised(FeatureLevel::OLDEST)];
-    let state = Scheduler::recover(records, LogPosition(2)).unwrap();
-    let data = tempfile::tempdir().unwrap();
-    let dir = scheduler_dir(data.path(), 0);
-    scheduler_group::create(Arc::new(RealFs), &dir, &state, &Default::default()).unwrap();
-    let (server, api) = start(ApiMode::V1, |config| {
-        config.node.data_dir = data.path().to_owned();
-        config.storage.engine = Config::default().storage.engine;
-    })
-    .await;
-    api.put("a", "1").await;
-    api.post("add", json!({"key": "b"})).await;
-
-    for (line, body) in [
-        ("PUT kv/c?ttl=60", ""),
-        ("POST add", r#"{"key": "c", "ttl": 60}"#),
-        ("POST set_ttl", r#"{"key": "a", "ttl": 60}"#),
-        ("POST cas", r#"{"key": "c", "expected": null, "value": "", "ttl": 60}"#),
-    ] {
-        assert_eq!(api.send(line, body).await.error(), "409 TK4116", "{line}");
-    }
-    assert_eq!(api.post("count", json!({})).await["count"], 2);
-    assert_eq!(api.post("scan", json!({"limit": 1})).await["cursor"], "YQ==");
-
-    client(&server).await.raise_feature_level(None).await.unwrap();
-    api.put("c?ttl=60", "").await;
-    assert_ne!(api.post("scan", json!({"limit": 1})).await["cursor"], "YQ==");
-    server.shutdown(Duration::ZERO).await;
 }

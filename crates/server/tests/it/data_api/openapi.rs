@@ -1,10 +1,18 @@
 //! Checks that the JSON API and its OpenAPI document agree.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicIsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     sync::watch,
 };
@@ -44,19 +52,36 @@ async fn send_all(api: &Api, key: &str, query: &str, headers: &str) -> Vec<Strin
     join_all(OPERATIONS.map(send)).await
 }
 
-/// Relays connections to `target` until `is_frozen` is set. The connections then stay open, but
-/// carry no more data.
-async fn relay(listener: TcpListener, target: String, is_frozen: watch::Receiver<bool>) {
-    while let Ok((mut client, _)) = listener.accept().await {
-        let Ok(mut store) = TcpStream::connect(&target).await else { continue };
-        let mut is_frozen = is_frozen.clone();
+/// A key whose requests the [`relay`] counts.
+const MARKED_KEY: &str = "marked/key";
+
+/// Relays connections to `target`. While `freeze` is set, the connections stay open, but carry no
+/// requests. Each request for [`MARKED_KEY`] decrements `countdown`, and the last one sets `freeze`.
+async fn relay(
+    listener: TcpListener,
+    target: String,
+    freeze: watch::Sender<bool>,
+    countdown: Arc<AtomicIsize>,
+) {
+    while let Ok((client, _)) = listener.accept().await {
+        let Ok(store) = TcpStream::connect(&target).await else { continue };
+        let (mut requests, mut client) = client.into_split();
+        let (mut responses, mut store) = store.into_split();
+        let freeze = freeze.clone();
+        let countdown = Arc::clone(&countdown);
+        tokio::spawn(async move { tokio::io::copy(&mut responses, &mut client).await });
         tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                _ = is_frozen.wait_for(|is_frozen| *is_frozen) => {}
-                _ = tokio::io::copy_bidirectional(&mut client, &mut store) => return,
+            let mut buffer = vec![0; 64 << 10];
+            while let Ok(length @ 1..) = requests.read(&mut buffer).await {
+                let text = String::from_utf8_lossy(&buffer[..length]);
+                if text.contains(MARKED_KEY) && countdown.fetch_sub(1, Ordering::SeqCst) == 1 {
+                    freeze.send_replace(true);
+                }
+                freeze.subscribe().wait_for(|is_frozen| !is_frozen).await.unwrap();
+                if store.write_all(&buffer[..length]).await.is_err() {
+                    return;
+                }
             }
-            std::future::pending().await
         });
     }
 }
@@ -66,8 +91,9 @@ async fn every_documented_status_occurs() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_addr = listener.local_addr().unwrap();
     let store_addr = members::address();
-    let (freeze, is_frozen) = watch::channel(false);
-    tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
+    let freeze = watch::Sender::new(false);
+    let countdown = Arc::new(AtomicIsize::new(0));
+    tokio::spawn(relay(listener, store_addr.clone(), freeze.clone(), Arc::clone(&countdown)));
     let (server, api) = start(ApiMode::V2, |config| {
         config.server.addr = store_addr;
         config.server.advertise_addr = relay_addr.to_string();
@@ -105,6 +131,24 @@ async fn every_documented_status_occurs() {
         let response = api.send(&format!("{line}mode=txn"), body).await;
         assert_eq!(response.error(), "410 TK4115", "{line}");
         assert!(response.json()["try"].as_str().unwrap().contains("at=now"));
+    }
+
+    // The second request for the key decides these writes. It follows a lock, a get or a prewrite.
+    for (route, body) in [
+        ("add", json!({"key": MARKED_KEY})),
+        ("set_ttl", json!({"key": MARKED_KEY, "ttl": 3600})),
+        ("delete_range", json!({"prefix": "marked/"})),
+    ] {
+        let line = format!("POST {route}?mode=txn&timeout_ms=1000");
+        let write = async || {
+            api.put(&format!("{MARKED_KEY}?mode=txn&timeout_ms=60000"), "1").await;
+            countdown.store(2, Ordering::SeqCst);
+            let response = api.send(&line, body.to_string()).await;
+            countdown.store(0, Ordering::SeqCst);
+            freeze.send_replace(false);
+            response.status
+        };
+        testkit::eventually(&format!("{route} is undetermined"), write, |it| *it == 504).await;
     }
 
     // The writes reach the relay, so the server cannot know that the store never gets them.
