@@ -2,18 +2,15 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use client::{AmbiguousWrites, CertificateFiles, Options, Pair, Security, TimeToLive};
-use pyo3::{
-    exceptions::{PyKeyError, PyValueError},
-    prelude::*,
-};
+use client::{AmbiguousWrites, CertificateFiles, Options, Pair, Previous, Security};
+use pyo3::{exceptions::PyValueError, prelude::*};
 use tokio::time::{sleep, timeout};
 use types::{KeyMode, KeyRange, TimeStamp, sync::Mutex};
 
 use crate::{
     call::Call,
     cluster::{CLEANUP_TIMEOUT, Cluster, Settings, closed},
-    convert::{Data, Failure, Keys, Range, Seconds},
+    convert::{Added, Data, Failure, Keys, Range, Seconds, rejected},
     process::{Local, Process},
     reader::{Reader, Source},
     txn::Transaction,
@@ -162,30 +159,85 @@ impl Connection {
         Reader::of_client(self.clone(), if raw { KeyMode::Raw } else { KeyMode::Txn })
     }
 
-    /// Sets or deletes a key in a transaction of its own. The tuple keeps a put of `None` from deleting.
-    fn commit_one(&self, key: Data, value: Option<(Data,)>) -> PyResult<Call> {
-        let key = key.0;
-        let value = value.map(|(value,)| value.0);
-        let deleted = value.is_none().then(|| KeyRange::point(&key));
-
+    fn create_keyspace(&self, name: String, exist_ok: bool) -> PyResult<Call> {
         self.write(|cluster| async move {
-            let write = async move |txn: &mut client::Transaction| match value {
-                Some(value) => txn.put(key, value).await,
-                None => txn.delete(key).await,
-            };
-            cluster.txns().await?.transaction(write).await?;
-            Ok(cluster.hint((), KeyMode::Txn, deleted).await)
+            if cluster.client().await?.new_keyspace(&name).await? || exist_ok {
+                return Ok(());
+            }
+            let message = format!("keyspace {name} already exists");
+            Err(rejected(message, "choose another name, or pass `exist_ok=True`").into())
         })
     }
 
     fn put(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.write(|cluster| async move {
+            let txns = cluster.txns().await?;
+            let commit_ts = match ttl {
+                Some(ttl) => txns.put_with_ttl(key.0, value.0, ttl.0).await?,
+                None => txns.put(key.0, value.0).await?,
+            };
+            Ok(commit_ts.0)
+        })
+    }
+
+    fn insert(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        let ttl = ttl.map(|it| it.0);
+        self.write(|cluster| async move {
+            let txns = cluster.txns().await?;
+            let commit_ts = txns.put_if_version(&key.0, None, Some(&value.0[..]), ttl).await?;
+            Ok(commit_ts.ok_or(client::Error::KeyExists { key: key.0 })?.0)
+        })
+    }
+
+    fn delete(&self, key: Data) -> PyResult<Call> {
+        self.write(|cluster| async move {
+            let commit_ts = cluster.txns().await?.delete(&key.0).await?;
+            Ok(cluster.hint(commit_ts.0, KeyMode::Txn, Some(KeyRange::point(&key.0))).await)
+        })
+    }
+
+    fn put_if_version(
+        &self,
+        key: Data,
+        version: Option<u64>,
+        value: Option<Data>,
+        ttl: Option<Seconds>,
+    ) -> PyResult<Call> {
+        let version = version.map(TimeStamp);
+        let value = value.map(|it| it.0);
+        let ttl = ttl.map(|it| it.0);
+        self.write(|cluster| async move {
+            let txns = cluster.txns().await?;
+            Ok(txns.put_if_version(key.0, version, value.as_deref(), ttl).await?.map(|ts| ts.0))
+        })
+    }
+
+    fn set_ttl(&self, key: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.write(|cluster| async move {
+            let commit_ts = cluster.txns().await?.set_ttl(&key.0, ttl.map(|it| it.0)).await?;
+            let empty = commit_ts.is_none().then(|| KeyRange::point(&key.0));
+            Ok(cluster.hint(commit_ts.map(|ts| ts.0), KeyMode::Txn, empty).await)
+        })
+    }
+
+    fn add(&self, key: Data, amount: i64, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.write(|cluster| async move {
+            let txns = cluster.txns().await?;
+            Ok(Added(match ttl {
+                Some(ttl) => txns.add_with_ttl(key.0, amount, ttl.0).await?,
+                None => txns.add(key.0, amount).await?,
+            }))
+        })
+    }
+
+    fn raw_put(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
         self.write(|cluster| async move {
             let raw = cluster.raw().await?;
             Ok(raw.put_with_ttl(key.0, value.0, ttl.map(|it| it.0)).await?)
         })
     }
 
-    fn batch_put(&self, pairs: Vec<(Data, Data)>, ttl: Option<Seconds>) -> PyResult<Call> {
+    fn raw_batch_put(&self, pairs: Vec<(Data, Data)>, ttl: Option<Seconds>) -> PyResult<Call> {
         let pairs: Vec<_> =
             pairs.into_iter().map(|(key, value)| Pair::new(key.0, value.0)).collect();
         self.write(|cluster| async move {
@@ -193,14 +245,14 @@ impl Connection {
         })
     }
 
-    fn delete(&self, key: Data) -> PyResult<Call> {
+    fn raw_delete(&self, key: Data) -> PyResult<Call> {
         self.write(|cluster| async move {
-            cluster.raw().await?.delete(key.0.clone()).await?;
+            cluster.raw().await?.delete(&key.0).await?;
             Ok(cluster.hint((), KeyMode::Raw, Some(KeyRange::point(&key.0))).await)
         })
     }
 
-    fn batch_delete(&self, keys: Keys) -> PyResult<Call> {
+    fn raw_batch_delete(&self, keys: Keys) -> PyResult<Call> {
         let first = keys.0.first().map(|key| KeyRange::point(key));
         self.write(|cluster| async move {
             cluster.raw().await?.batch_delete(keys.0).await?;
@@ -208,14 +260,14 @@ impl Connection {
         })
     }
 
-    fn delete_range(&self, range: Range) -> PyResult<Call> {
+    fn raw_delete_range(&self, range: Range) -> PyResult<Call> {
         self.write(|cluster| async move {
             cluster.raw().await?.delete_range(range.0.clone()).await?;
             Ok(cluster.hint((), KeyMode::Raw, Some(range.0)).await)
         })
     }
 
-    fn compare_and_swap(
+    fn raw_compare_and_swap(
         &self,
         key: Data,
         expected: Option<Data>,
@@ -225,19 +277,9 @@ impl Connection {
         let [expected, value] = [expected, value].map(|data| data.map(|it| it.0));
         self.write(|cluster| async move {
             let raw = cluster.raw().await?;
-            let (has_swapped, previous) =
+            let (has_swapped, Previous(previous)) =
                 raw.compare_and_swap(key.0, expected, value, ttl.map(|it| it.0)).await?;
             Ok((has_swapped, previous.map(Data)))
-        })
-    }
-
-    fn ttl(&self, key: Data) -> PyResult<Call> {
-        self.read(|cluster| async move {
-            match cluster.raw().await?.ttl(key.0.clone()).await? {
-                TimeToLive::Seconds(seconds) => Ok(Some(seconds)),
-                TimeToLive::Forever => Ok(None),
-                TimeToLive::NotFound => Err(PyKeyError::new_err(key).into()),
-            }
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use client::{Kind, Pair};
+use client::{Kind, Pair, Sum, VersionedPair};
 use pyo3::{
     IntoPyObjectExt as _,
     exceptions::{PyTypeError, PyValueError},
@@ -10,10 +10,12 @@ use pyo3::{
     prelude::*,
     types::{PyByteArray, PyBytes, PyMemoryView, PyString},
 };
-use types::{Bytes, Code, KeyMode, KeyRange, key::prefix_end};
+use types::{Bytes, Code, KeyMode, KeyRange, TimeStamp};
 
 import_exception!(tinykv._errors, Error);
 import_exception!(tinykv._errors, ConflictError);
+import_exception!(tinykv._errors, HistoryCollectedError);
+import_exception!(tinykv._errors, InvalidCounterError);
 import_exception!(tinykv._errors, KeyExistsError);
 import_exception!(tinykv._errors, RejectedError);
 import_exception!(tinykv._errors, UnavailableError);
@@ -24,9 +26,16 @@ pub(crate) struct Failure(PyErr);
 
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Failure {
-        let args = (error.to_string(), error.code().entry().code, remedy(&error));
+        let key = error.key().cloned().map(Data);
+        let args = (error.to_string(), error.code().entry().code, remedy(&error), key);
         Failure(match error.kind() {
-            _ if error.code() == Code::KeyExists => KeyExistsError::new_err(args),
+            Kind::Refused if error.code() == Code::KeyExists => KeyExistsError::new_err(args),
+            Kind::Refused if error.code() == Code::BelowSafePoint => {
+                HistoryCollectedError::new_err(args)
+            }
+            Kind::Refused if error.code() == Code::InvalidCounter => {
+                InvalidCounterError::new_err(args)
+            }
             Kind::Conflict => ConflictError::new_err(args),
             Kind::Refused => RejectedError::new_err(args),
             Kind::Unavailable => UnavailableError::new_err(args),
@@ -46,7 +55,14 @@ fn remedy(error: &client::Error) -> &'static str {
         Code::KeyModeConflict => {
             "use `client.raw` only in a cluster of raw keys, and the other methods only in one of \
              transactional keys; `tinykv dev --data tinykv-v2 --config storage.api=v2` starts a \
-             cluster with both kinds, and with TTLs"
+             cluster with both kinds"
+        }
+        Code::TtlNotEnabled => {
+            "use `client` without `raw`, because transactional keys can expire in API mode v1 too"
+        }
+        Code::ApiVersionMismatch => {
+            "keyspaces need a cluster that was created with `--config storage.api=v2`, and mode \
+             v1ttl has only raw keys"
         }
         Code::TlsMismatch | Code::InvalidCertificate => {
             "if the cluster uses TLS, pass `tls=tinykv.TLS(ca, cert, key)` with its CA and a \
@@ -89,8 +105,8 @@ impl From<Failure> for PyErr {
     }
 }
 
-pub(crate) fn rejected(message: &'static str, remedy: &'static str) -> PyErr {
-    RejectedError::new_err((message, Code::InvalidRequest.entry().code, remedy))
+pub(crate) fn rejected(message: impl Into<String>, remedy: &'static str) -> PyErr {
+    RejectedError::new_err((message.into(), Code::InvalidRequest.entry().code, remedy))
 }
 
 /// A key or a value. An argument can also be a string, which stands for its UTF-8 bytes.
@@ -156,8 +172,7 @@ impl FromPyObject<'_, '_> for Range {
         }
 
         let [start, end, prefix] = bounds.map(|bound| bound.map(|it| it.0).unwrap_or_default());
-        let prefixed = KeyRange::new(prefix.clone(), prefix_end(&prefix));
-        Ok(Range(prefixed.intersect(&KeyRange::new(start, end))))
+        Ok(Range(KeyRange::prefix(prefix).intersect(&KeyRange::new(start, end))))
     }
 }
 
@@ -173,7 +188,8 @@ impl FromPyObject<'_, '_> for Seconds {
             None => object.extract()?,
         };
         if !(1e-9..=f64::from(u32::MAX)).contains(&seconds) {
-            let message = format!("expected a positive duration below 136 years, not {seconds} s");
+            let message =
+                format!("expected a positive duration below 136 years, not {seconds:?} s");
             return Err(PyValueError::new_err(message));
         }
         Ok(Seconds(Duration::from_secs_f64(seconds)))
@@ -188,6 +204,37 @@ impl FromPyObject<'_, '_> for Wait {
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Wait> {
         Ok(Wait(if object.is_truthy()? { object.extract::<Seconds>()?.0 } else { Duration::ZERO }))
+    }
+}
+
+/// A value with its version and its expiry time.
+pub(crate) struct Versioned(pub(crate) VersionedPair);
+
+impl<'py> IntoPyObject<'py> for Versioned {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        let VersionedPair { value, version, deadline, .. } = self.0;
+        let version = (version != TimeStamp::ZERO).then_some(version.0);
+        let fields = (Data(value), version, deadline.map(client::Deadline::unix_ms));
+        py.import("tinykv._types")?.call_method1("Versioned", fields)
+    }
+}
+
+/// The result of an addition outside a transaction.
+pub(crate) struct Added(pub(crate) Sum);
+
+impl<'py> IntoPyObject<'py> for Added {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        let sum = py.import("tinykv._types")?.call_method1("Sum", (self.0.value,))?;
+        sum.setattr("version", self.0.version.0)?;
+        Ok(sum)
     }
 }
 

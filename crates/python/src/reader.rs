@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use client::{Direction, ScanOptions, Scanner, Snapshot};
-use pyo3::prelude::*;
+use client::{Direction, ScanOptions, Scanner, Snapshot, TimeToLive};
+use pyo3::{
+    exceptions::{PyKeyError, PyTypeError},
+    prelude::*,
+};
 use tokio::time::Instant;
 use types::{KeyMode, KeyRange};
 
@@ -11,7 +14,7 @@ use crate::{
     call::Call,
     cluster::{Cluster, Owned},
     connection::Connection,
-    convert::{Data, Failure, Hinted, Keys, Range, to_tuples},
+    convert::{Data, Failure, Hinted, Keys, Range, Versioned, to_tuples},
     process::Local,
     scan::Scan,
 };
@@ -97,13 +100,61 @@ impl Reader {
         let key = key.0;
         Ok(source.cluster().call(async move {
             let value = match &source {
-                Source::Raw(it) => it.raw().await?.get(key.clone()).await?,
-                Source::Latest(it) => latest(it).await?.get(key.clone()).await?,
-                Source::Snapshot(it) => it.read().await?.get(key.clone()).await?,
-                Source::Txn(it) => it.read().await?.get(key.clone()).await?,
+                Source::Raw(it) => it.raw().await?.get(&key).await?,
+                Source::Latest(it) => latest(it).await?.get(&key).await?,
+                Source::Snapshot(it) => it.read().await?.get(&key).await?,
+                Source::Txn(it) => it.read().await?.get(&key).await?,
             };
             let empty = value.is_none().then(|| KeyRange::point(&key));
             Ok(source.hint(value.map(Data), empty).await)
+        }))
+    }
+
+    fn get_versioned(&self, key: Data) -> PyResult<Call> {
+        let source = self.source()?;
+        let key = key.0;
+        Ok(source.cluster().call(async move {
+            let pair = match &source {
+                Source::Raw(_) => {
+                    return Err(PyTypeError::new_err("raw keys have no versions").into());
+                }
+                Source::Latest(it) => latest(it).await?.get_versioned(&key).await?,
+                Source::Snapshot(it) => it.read().await?.get_versioned(&key).await?,
+                Source::Txn(it) => it.read().await?.get_versioned(&key).await?,
+            };
+            let empty = pair.is_none().then(|| KeyRange::point(&key));
+            Ok(source.hint(pair.map(Versioned), empty).await)
+        }))
+    }
+
+    fn ttl(&self, key: Data) -> PyResult<Call> {
+        let source = self.source()?;
+        Ok(source.cluster().call(async move {
+            let ttl = match &source {
+                Source::Raw(it) => it.raw().await?.ttl(&key.0).await?,
+                Source::Latest(it) => latest(it).await?.ttl(&key.0).await?,
+                Source::Snapshot(it) => it.read().await?.ttl(&key.0).await?,
+                Source::Txn(it) => it.read().await?.ttl(&key.0).await?,
+            };
+            match ttl {
+                TimeToLive::Seconds(seconds) => Ok(Some(seconds)),
+                TimeToLive::Forever => Ok(None),
+                TimeToLive::NotFound => Err(PyKeyError::new_err(key).into()),
+            }
+        }))
+    }
+
+    fn count(&self, range: Range) -> PyResult<Call> {
+        let source = self.source()?;
+        let range = range.0;
+        Ok(source.cluster().call(async move {
+            let count = match &source {
+                Source::Raw(it) => it.raw().await?.count(range.clone()).await?,
+                Source::Latest(it) => latest(it).await?.count(range.clone()).await?,
+                Source::Snapshot(it) => it.read().await?.count(range.clone()).await?,
+                Source::Txn(it) => it.read().await?.count(range.clone()).await?,
+            };
+            Ok(source.hint(count, (count == 0).then_some(range)).await)
         }))
     }
 

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::{
     call::Call,
     cluster::{CLEANUP_TIMEOUT, Owned, ended},
-    convert::{Data, Failure, Keys, Range},
+    convert::{Data, Failure, Keys, Range, Seconds},
     process::Local,
     reader::{Reader, Source},
 };
@@ -44,12 +44,39 @@ impl Transaction {
         })
     }
 
-    fn put(&self, key: Data, value: Data) -> PyResult<Call> {
-        self.call(|txn| async move { Ok(txn.write().await?.put(key.0, value.0).await?) })
+    fn put(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.call(|txn| async move {
+            let mut txn = txn.write().await?;
+            Ok(match ttl {
+                Some(ttl) => txn.put_with_ttl(key.0, value.0, ttl.0).await,
+                None => txn.put(key.0, value.0).await,
+            }?)
+        })
     }
 
-    fn insert(&self, key: Data, value: Data) -> PyResult<Call> {
-        self.call(|txn| async move { Ok(txn.write().await?.insert(key.0, value.0).await?) })
+    fn insert(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.call(|txn| async move {
+            let mut txn = txn.write().await?;
+            Ok(match ttl {
+                Some(ttl) => txn.insert_with_ttl(key.0, value.0, ttl.0).await,
+                None => txn.insert(key.0, value.0).await,
+            }?)
+        })
+    }
+
+    fn set_ttl(&self, key: Data, ttl: Option<Seconds>) -> PyResult<Call> {
+        let ttl = ttl.map(|it| it.0);
+        self.call(|txn| async move { Ok(txn.write().await?.set_ttl(key.0, ttl).await?) })
+    }
+
+    fn add(&self, key: Data, amount: i64, ttl: Option<Seconds>) -> PyResult<Call> {
+        self.call(|txn| async move {
+            let mut txn = txn.write().await?;
+            Ok(match ttl {
+                Some(ttl) => txn.add_with_ttl(key.0, amount, ttl.0).await,
+                None => txn.add(key.0, amount).await,
+            }?)
+        })
     }
 
     fn delete(&self, key: Data) -> PyResult<Call> {

@@ -21,18 +21,43 @@ from typing import Iterable, Mapping, Optional
 from ._asyncio import AsyncClient, AsyncRawKeys, AsyncSnapshot, AsyncTransaction, AsyncWatch
 from ._blocking import Client, RawKeys, Snapshot, Transaction, Watch
 from ._commands import Commands, FaultError
-from ._errors import ConflictError, Error, KeyExistsError, RejectedError, UnavailableError, UndeterminedError
+from ._errors import (
+    ConflictError,
+    Error,
+    HistoryCollectedError,
+    InvalidCounterError,
+    KeyExistsError,
+    RejectedError,
+    UnavailableError,
+    UndeterminedError,
+)
 from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
-from ._retry import transactional
-from ._types import TLS, Checkpoint, Data, Delete, Event, Mode, Put, Reset, Swap, Values, to_datetime, to_timestamp
+from ._retry import transactional, with_commit_ts
+from ._types import (
+    TLS,
+    Checkpoint,
+    Data,
+    Delete,
+    Event,
+    Mode,
+    Put,
+    Reset,
+    Sum,
+    Swap,
+    Values,
+    Versioned,
+    to_datetime,
+    to_timestamp,
+)
 
 __version__ = "0.6.0"
 
 __all__ = ["Cluster", "FaultError", "Faults", "Key", "NodeInfo", "Placement", "program"]
-__all__ += ["Client", "RawKeys", "Snapshot", "Transaction", "Watch", "transactional"]
+__all__ += ["Client", "RawKeys", "Snapshot", "Transaction", "Watch", "transactional", "with_commit_ts"]
 __all__ += ["AsyncClient", "AsyncRawKeys", "AsyncSnapshot", "AsyncTransaction", "AsyncWatch"]
 __all__ += ["ConflictError", "Error", "KeyExistsError", "RejectedError", "UnavailableError", "UndeterminedError"]
-__all__ += ["TLS", "Checkpoint", "Delete", "Event", "Put", "Reset", "Swap"]
+__all__ += ["HistoryCollectedError", "InvalidCounterError"]
+__all__ += ["TLS", "Checkpoint", "Delete", "Event", "Put", "Reset", "Sum", "Swap", "Versioned"]
 __all__ += ["Data", "Mode", "Values", "to_datetime", "to_timestamp"]
 
 

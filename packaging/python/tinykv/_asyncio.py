@@ -30,8 +30,10 @@ from ._types import (
     Pairs,
     Seconds,
     Since,
+    Sum,
     Swap,
     Values,
+    Versioned,
 )
 
 if TYPE_CHECKING:
@@ -66,8 +68,23 @@ class _Reads:
         """
         return _Scan(self._reader.scan((start, end, prefix), limit, reverse, keys_only))
 
+    @rejects_lone_bound
+    async def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
+        """Returns the number of keys that a scan with the same bounds returns."""
+        return await run(self._reader.count((start, end, prefix)))
 
-class AsyncClient(_Reads):
+    async def ttl(self, key: Data) -> int | None:
+        """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
+        return await run(self._reader.ttl(key))
+
+
+class _VersionedReads(_Reads):
+    async def get_versioned(self, key: Data) -> Versioned | None:
+        """Returns the value, version and expiry time of `key`, or None if it does not exist."""
+        return await run(self._reader.get_versioned(key))
+
+
+class AsyncClient(_VersionedReads):
     """A client for asyncio. It connects in `async with`, or else at its first call.
 
     `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
@@ -76,7 +93,8 @@ class AsyncClient(_Reads):
     A raw write whose response is lost raises UndeterminedError. `resend_writes` resends it instead,
     which is safe only if no other client writes the same keys.
 
-    Each read or write of the client itself is a transaction of its own.
+    Each read or write of the client itself is a transaction of its own. A write retries its
+    conflicts, and returns its commit timestamp, which is the new version of the key.
     """
 
     def __init__(
@@ -96,13 +114,38 @@ class AsyncClient(_Reads):
         """The API for raw keys, which have no transactions."""
         return AsyncRawKeys(self._connection)
 
-    async def put(self, key: Data, value: Data) -> None:
-        """Sets `key`."""
-        await run(self._connection.commit_one(key, (value,)))
+    async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> int:
+        """Sets `key`. Without `ttl`, the key never expires, even if it had a TTL."""
+        return await run(self._connection.put(key, value, ttl))
 
-    async def delete(self, key: Data) -> None:
+    async def insert(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> int:
+        """Creates `key`, or raises KeyExistsError."""
+        return await run(self._connection.insert(key, value, ttl))
+
+    async def delete(self, key: Data) -> int:
         """Deletes `key` if it exists."""
-        await run(self._connection.commit_one(key, None))
+        return await run(self._connection.delete(key))
+
+    async def put_if_version(
+        self, key: Data, version: int | None, value: Data | None, *, ttl: Seconds | None = None
+    ) -> int | None:
+        """Sets `key` if it has `version`, and otherwise returns None.
+
+        The version None requires that the key does not exist. The value None deletes the key.
+        """
+        return await run(self._connection.put_if_version(key, version, value, ttl))
+
+    async def set_ttl(self, key: Data, ttl: Seconds | None) -> int | None:
+        """Makes `key` expire after `ttl`, or never. Returns None if the key does not exist."""
+        return await run(self._connection.set_ttl(key, ttl))
+
+    async def add(self, key: Data, amount: int = 1, *, ttl: Seconds | None = None) -> Sum:
+        """Adds to a decimal counter, and returns the sum. `ttl` applies only to a new key."""
+        return await run(self._connection.add(key, amount, ttl))
+
+    async def create_keyspace(self, name: str, *, exist_ok: bool = False) -> None:
+        """Creates a keyspace. This needs API mode v2, and the role `admin` if roles apply."""
+        await run(self._connection.create_keyspace(name, exist_ok))
 
     async def begin(self, mode: Mode = "serializable") -> AsyncTransaction:
         """Begins a transaction, which the caller must commit or roll back."""
@@ -184,19 +227,19 @@ class AsyncRawKeys(_Reads):
 
     async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Sets `key`. A TTL is rounded up to seconds, and needs API mode v1ttl or v2."""
-        await run(self._connection.put(key, value, ttl))
+        await run(self._connection.raw_put(key, value, ttl))
 
     async def batch_put(self, pairs: Pairs, *, ttl: Seconds | None = None) -> None:
         """Writes a mapping, or an iterable of pairs."""
-        await run(self._connection.batch_put(to_list(pairs), ttl))
+        await run(self._connection.raw_batch_put(to_list(pairs), ttl))
 
     async def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""
-        await run(self._connection.delete(key))
+        await run(self._connection.raw_delete(key))
 
     async def batch_delete(self, keys: Iterable[Data]) -> None:
         """Deletes those keys that exist."""
-        await run(self._connection.batch_delete(keys))
+        await run(self._connection.raw_batch_delete(keys))
 
     @rejects_lone_bound
     async def delete_range(
@@ -204,17 +247,13 @@ class AsyncRawKeys(_Reads):
     ) -> None:
         """Deletes the keys that a scan with the same bounds returns."""
         check_bounded(start, end, prefix)
-        await run(self._connection.delete_range((start, end, prefix)))
+        await run(self._connection.raw_delete_range((start, end, prefix)))
 
     async def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data | None, *, ttl: Seconds | None = None
     ) -> Swap:
         """Sets `key` if it has the `expected` value. None stands for a key that does not exist."""
-        return Swap(*await run(self._connection.compare_and_swap(key, expected, value, ttl)))
-
-    async def ttl(self, key: Data) -> int | None:
-        """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
-        return await run(self._connection.ttl(key))
+        return Swap(*await run(self._connection.raw_compare_and_swap(key, expected, value, ttl)))
 
     @rejects_lone_bound
     async def watch(
@@ -233,7 +272,7 @@ class AsyncRawKeys(_Reads):
         return AsyncWatch(*await run(call))
 
 
-class AsyncSnapshot(_Reads):
+class AsyncSnapshot(_VersionedReads):
     """The transactional data at `timestamp`."""
 
     def __init__(self, reader: _native.Reader, timestamp: int) -> None:
@@ -241,7 +280,7 @@ class AsyncSnapshot(_Reads):
         self.timestamp = timestamp
 
 
-class AsyncTransaction(_Reads):
+class AsyncTransaction(_VersionedReads):
     """Reads the data at `start_ts` and its own writes. A commit with writes sets `commit_ts`."""
 
     def __init__(self, mode: Mode, native: _native.Transaction) -> None:
@@ -260,13 +299,24 @@ class AsyncTransaction(_Reads):
         """Ensures that no other transaction writes `keys` before this one commits."""
         await run(self._native.lock(keys))
 
-    async def put(self, key: Data, value: Data) -> None:
-        """Sets `key`."""
-        await run(self._native.put(key, value))
+    async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
+        """Sets `key`. A TTL counts from the commit. Without one, the key never expires."""
+        await run(self._native.put(key, value, ttl))
 
-    async def insert(self, key: Data, value: Data) -> None:
+    async def insert(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Creates `key`. If it exists, this call or the commit raises KeyExistsError."""
-        await run(self._native.insert(key, value))
+        await run(self._native.insert(key, value, ttl))
+
+    async def set_ttl(self, key: Data, ttl: Seconds | None) -> bool:
+        """Makes `key` expire after `ttl`, or never. Returns whether the key exists."""
+        return await run(self._native.set_ttl(key, ttl))
+
+    async def add(self, key: Data, amount: int = 1, *, ttl: Seconds | None = None) -> int:
+        """Locks a decimal counter, adds to it, and returns the sum.
+
+        `ttl` applies only to a new key.
+        """
+        return await run(self._native.add(key, amount, ttl))
 
     async def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""

@@ -29,8 +29,10 @@ from ._types import (
     Pairs,
     Seconds,
     Since,
+    Sum,
     Swap,
     Values,
+    Versioned,
 )
 
 if TYPE_CHECKING:
@@ -65,8 +67,23 @@ class _Reads:
         """
         return _Scan(self._reader.scan((start, end, prefix), limit, reverse, keys_only))
 
+    @rejects_lone_bound
+    def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
+        """Returns the number of keys that a scan with the same bounds returns."""
+        return self._reader.count((start, end, prefix)).wait()
 
-class Client(_Reads):
+    def ttl(self, key: Data) -> int | None:
+        """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
+        return self._reader.ttl(key).wait()
+
+
+class _VersionedReads(_Reads):
+    def get_versioned(self, key: Data) -> Versioned | None:
+        """Returns the value, version and expiry time of `key`, or None if it does not exist."""
+        return self._reader.get_versioned(key).wait()
+
+
+class Client(_VersionedReads):
     """A connection to a cluster. Threads can share it, and it reconnects after a fork.
 
     `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
@@ -75,7 +92,8 @@ class Client(_Reads):
     A raw write whose response is lost raises UndeterminedError. `resend_writes` resends it instead,
     which is safe only if no other client writes the same keys.
 
-    Each read or write of the client itself is a transaction of its own.
+    Each read or write of the client itself is a transaction of its own. A write retries its
+    conflicts, and returns its commit timestamp, which is the new version of the key.
     """
 
     def __init__(
@@ -96,13 +114,38 @@ class Client(_Reads):
         """The API for raw keys, which have no transactions."""
         return RawKeys(self._connection)
 
-    def put(self, key: Data, value: Data) -> None:
-        """Sets `key`."""
-        self._connection.commit_one(key, (value,)).wait()
+    def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> int:
+        """Sets `key`. Without `ttl`, the key never expires, even if it had a TTL."""
+        return self._connection.put(key, value, ttl).wait()
 
-    def delete(self, key: Data) -> None:
+    def insert(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> int:
+        """Creates `key`, or raises KeyExistsError."""
+        return self._connection.insert(key, value, ttl).wait()
+
+    def delete(self, key: Data) -> int:
         """Deletes `key` if it exists."""
-        self._connection.commit_one(key, None).wait()
+        return self._connection.delete(key).wait()
+
+    def put_if_version(
+        self, key: Data, version: int | None, value: Data | None, *, ttl: Seconds | None = None
+    ) -> int | None:
+        """Sets `key` if it has `version`, and otherwise returns None.
+
+        The version None requires that the key does not exist. The value None deletes the key.
+        """
+        return self._connection.put_if_version(key, version, value, ttl).wait()
+
+    def set_ttl(self, key: Data, ttl: Seconds | None) -> int | None:
+        """Makes `key` expire after `ttl`, or never. Returns None if the key does not exist."""
+        return self._connection.set_ttl(key, ttl).wait()
+
+    def add(self, key: Data, amount: int = 1, *, ttl: Seconds | None = None) -> Sum:
+        """Adds to a decimal counter, and returns the sum. `ttl` applies only to a new key."""
+        return self._connection.add(key, amount, ttl).wait()
+
+    def create_keyspace(self, name: str, *, exist_ok: bool = False) -> None:
+        """Creates a keyspace. This needs API mode v2, and the role `admin` if roles apply."""
+        self._connection.create_keyspace(name, exist_ok).wait()
 
     def begin(self, mode: Mode = "serializable") -> Transaction:
         """Begins a transaction, which the caller must commit or roll back."""
@@ -179,35 +222,31 @@ class RawKeys(_Reads):
 
     def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Sets `key`. A TTL is rounded up to seconds, and needs API mode v1ttl or v2."""
-        self._connection.put(key, value, ttl).wait()
+        self._connection.raw_put(key, value, ttl).wait()
 
     def batch_put(self, pairs: Pairs, *, ttl: Seconds | None = None) -> None:
         """Writes a mapping, or an iterable of pairs."""
-        self._connection.batch_put(to_list(pairs), ttl).wait()
+        self._connection.raw_batch_put(to_list(pairs), ttl).wait()
 
     def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""
-        self._connection.delete(key).wait()
+        self._connection.raw_delete(key).wait()
 
     def batch_delete(self, keys: Iterable[Data]) -> None:
         """Deletes those keys that exist."""
-        self._connection.batch_delete(keys).wait()
+        self._connection.raw_batch_delete(keys).wait()
 
     @rejects_lone_bound
     def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> None:
         """Deletes the keys that a scan with the same bounds returns."""
         check_bounded(start, end, prefix)
-        self._connection.delete_range((start, end, prefix)).wait()
+        self._connection.raw_delete_range((start, end, prefix)).wait()
 
     def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data | None, *, ttl: Seconds | None = None
     ) -> Swap:
         """Sets `key` if it has the `expected` value. None stands for a key that does not exist."""
-        return Swap(*self._connection.compare_and_swap(key, expected, value, ttl).wait())
-
-    def ttl(self, key: Data) -> int | None:
-        """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
-        return self._connection.ttl(key).wait()
+        return Swap(*self._connection.raw_compare_and_swap(key, expected, value, ttl).wait())
 
     @rejects_lone_bound
     def watch(
@@ -226,7 +265,7 @@ class RawKeys(_Reads):
         return Watch(*call.wait())
 
 
-class Snapshot(_Reads):
+class Snapshot(_VersionedReads):
     """The transactional data at `timestamp`."""
 
     def __init__(self, reader: _native.Reader, timestamp: int) -> None:
@@ -234,7 +273,7 @@ class Snapshot(_Reads):
         self.timestamp = timestamp
 
 
-class Transaction(_Reads):
+class Transaction(_VersionedReads):
     """Reads the data at `start_ts` and its own writes. A commit with writes sets `commit_ts`."""
 
     def __init__(self, mode: Mode, native: _native.Transaction) -> None:
@@ -253,13 +292,24 @@ class Transaction(_Reads):
         """Ensures that no other transaction writes `keys` before this one commits."""
         self._native.lock(keys).wait()
 
-    def put(self, key: Data, value: Data) -> None:
-        """Sets `key`."""
-        self._native.put(key, value).wait()
+    def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
+        """Sets `key`. A TTL counts from the commit. Without one, the key never expires."""
+        self._native.put(key, value, ttl).wait()
 
-    def insert(self, key: Data, value: Data) -> None:
+    def insert(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Creates `key`. If it exists, this call or the commit raises KeyExistsError."""
-        self._native.insert(key, value).wait()
+        self._native.insert(key, value, ttl).wait()
+
+    def set_ttl(self, key: Data, ttl: Seconds | None) -> bool:
+        """Makes `key` expire after `ttl`, or never. Returns whether the key exists."""
+        return self._native.set_ttl(key, ttl).wait()
+
+    def add(self, key: Data, amount: int = 1, *, ttl: Seconds | None = None) -> int:
+        """Locks a decimal counter, adds to it, and returns the sum.
+
+        `ttl` applies only to a new key.
+        """
+        return self._native.add(key, amount, ttl).wait()
 
     def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""

@@ -11,7 +11,8 @@ import inspect
 import random
 import time
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Callable, Protocol, TypeVar, Union, overload
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Protocol, TypeVar, Union, cast, overload
 
 from ._asyncio import AsyncClient, AsyncSnapshot, AsyncTransaction
 from ._blocking import Client, Snapshot, Transaction
@@ -98,39 +99,73 @@ def transactional(
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError("a generator would run after its transaction has ended: return a list")
 
-    def run(*args: Any, **kwargs: Any) -> Any:
+    def commit(*args: Any, **kwargs: Any) -> tuple[Any, int | None]:
         call = _Call(args, kwargs, (Client, Transaction), Snapshot)
         client = call.source
         if isinstance(client, Transaction):
             client._join(mode)
         if not isinstance(client, Client):
-            return function(*args, **kwargs)
+            return function(*args, **kwargs), None
 
         backoff = _Backoff(timeout)
         while True:
             try:
                 with client.begin(mode) as txn:
-                    return call.run(function, txn)
+                    result = call.run(function, txn)
+                return result, txn.commit_ts
             except (ConflictError, UnavailableError) as error:
                 time.sleep(backoff.pause_or_raise(error))
 
-    async def run_async(*args: Any, **kwargs: Any) -> Any:
+    async def commit_async(*args: Any, **kwargs: Any) -> tuple[Any, int | None]:
         call = _Call(args, kwargs, (AsyncClient, AsyncTransaction), AsyncSnapshot)
         client = call.source
         if isinstance(client, AsyncTransaction):
             await client._join(mode)
         if not isinstance(client, AsyncClient):
-            return await function(*args, **kwargs)
+            return await function(*args, **kwargs), None
 
         backoff = _Backoff(timeout)
         while True:
             try:
                 async with await client.begin(mode) as txn:
-                    return await call.run(function, txn)
+                    result = await call.run(function, txn)
+                return result, txn.commit_ts
             except (ConflictError, UnavailableError) as error:
                 await asyncio.sleep(backoff.pause_or_raise(error))
 
-    return functools.wraps(function)(run_async if inspect.iscoroutinefunction(function) else run)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        return commit(*args, **kwargs)[0]
+
+    async def run_async(*args: Any, **kwargs: Any) -> Any:
+        return (await commit_async(*args, **kwargs))[0]
+
+    is_async = inspect.iscoroutinefunction(function)
+    decorated: Any = functools.wraps(function)(run_async if is_async else run)
+    decorated._with_commit_ts = functools.wraps(function)(commit_async if is_async else commit)
+    return cast(Callable[..., Any], decorated)
+
+
+@overload
+def with_commit_ts(
+    function: Callable[P, Coroutine[Any, Any, T]],
+) -> Callable[P, Coroutine[Any, Any, tuple[T, int | None]]]: ...
+@overload
+def with_commit_ts(function: Callable[P, T]) -> Callable[P, tuple[T, int | None]]: ...
+def with_commit_ts(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a variant of a transactional function that returns `(result, commit_ts)`.
+
+    The timestamp is None if the function has written nothing, or has joined another transaction.
+    """
+    if isinstance(function, MethodType):
+        return MethodType(with_commit_ts(function.__func__), function.__self__)
+
+    # An outer decorator copies the attribute, but the variant would skip that decorator.
+    variant: Any = getattr(function, "_with_commit_ts", None)
+    if variant is None or variant.__wrapped__ is not getattr(function, "__wrapped__", None):
+        raise TypeError(
+            "with_commit_ts needs a function whose outermost decorator is transactional"
+        )
+    return cast(Callable[..., Any], variant)
 
 
 class _Call:

@@ -72,6 +72,26 @@ class TLS(NamedTuple):
     key: str | os.PathLike[str]
 
 
+class Versioned(NamedTuple):
+    """A value, the timestamp of the commit that wrote it, and its expiry time if it has a TTL.
+
+    A transaction's own write has no version yet.
+    """
+
+    value: bytes
+    version: int | None
+    expire_at_ms: int | None
+
+
+class Sum(int):
+    """The value of a counter after an addition, which has committed at `version`.
+
+    Concurrent additions can share a commit, so the value at that version may include later ones.
+    """
+
+    version: int
+
+
 class Swap(NamedTuple):
     """The result of a compare-and-swap. It is true only if the key had the expected value."""
 
@@ -84,7 +104,7 @@ class Swap(NamedTuple):
 
 @dataclass(frozen=True)
 class Put:
-    """A key has a new value. Only a raw key has an expiry time, and no commit timestamp."""
+    """A key has a new value. `commit_ts` is None for a raw key, `expire_at_ms` without a TTL."""
 
     key: bytes
     value: bytes
@@ -94,7 +114,7 @@ class Put:
 
 @dataclass(frozen=True)
 class Delete:
-    """A key was deleted."""
+    """A key was deleted, or a transactional key has expired."""
 
     key: bytes
     commit_ts: int | None
