@@ -13,7 +13,6 @@ import logging
 from typing import Any, Callable
 
 from job_queue import JobQueue
-from sharded_counter import ShardedCounter
 
 import tinykv
 
@@ -21,7 +20,6 @@ BODY_BYTES_MAX = 64 << 10
 
 # One client serves all threads. Each forked worker reconnects, and releases its locks at exit.
 client = tinykv.Client(timeout=5)
-orders = ShardedCounter("orders")
 shipments = JobQueue("shipments")
 
 
@@ -31,8 +29,8 @@ def place_order(txn: tinykv.Transaction, key: str, items: bytes) -> str:
         return "200 OK" if earlier == items else "409 Conflict"
 
     txn.put(key, items)
-    orders.add(txn)
     shipments.push(txn, key)
+    txn.add("orders")
     return "201 Created"
 
 
@@ -40,7 +38,7 @@ def handle(request: dict[str, Any]) -> tuple[str, bytes]:
     method = request["REQUEST_METHOD"]
     path = request["PATH_INFO"]
     if (method, path) == ("GET", "/orders"):
-        return "200 OK", b"%d\n" % orders.total(client)
+        return "200 OK", b"%d\n" % int(client.get("orders") or 0)
     if not path.startswith("/orders/") or method not in ("GET", "PUT"):
         return "404 Not Found", b""
 

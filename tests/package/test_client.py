@@ -11,67 +11,14 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
-from pathlib import Path
 
 import pytest
+from pages import definitions, examples, python
 
 import tinykv
 from tinykv import Checkpoint, Delete, Put
 
 pytestmark = pytest.mark.tinykv(stores=1, settings={"storage.api": "v2"})
-
-MANUAL = Path(__file__).parents[2] / "docs/clients/python.md"
-
-
-class Awaiting:
-    """Gives an object of the asyncio API the blocking API, so that both run the same tests."""
-
-    def __init__(self, loop, target):
-        self.loop = loop
-        self.target = target
-
-    def wrap(self, value):
-        if inspect.isawaitable(value):
-            value = self.loop.run_until_complete(value)
-        is_async = any(hasattr(value, name) for name in ("batch_get", "__aenter__", "__anext__"))
-        return Awaiting(self.loop, value) if is_async else value
-
-    def __getattr__(self, name):
-        value = getattr(self.target, name)
-        return (
-            (lambda *a, **kw: self.wrap(value(*a, **kw))) if callable(value) else self.wrap(value)
-        )
-
-    def __enter__(self):
-        return self.__aenter__()
-
-    def __exit__(self, *error):
-        return self.__aexit__(*error)
-
-    def __iter__(self):
-        while True:
-            try:
-                yield self.__anext__()
-            except StopAsyncIteration:
-                return
-
-
-@pytest.fixture(params=["blocking", "asyncio"])
-def connect(request, tinykv_cluster):
-    loop = asyncio.new_event_loop()
-    if request.param == "blocking":
-        yield lambda **options: tinykv.Client(tinykv_cluster.endpoints, **options)
-    else:
-        yield lambda **options: Awaiting(
-            loop, tinykv.AsyncClient(tinykv_cluster.endpoints, **options)
-        )
-    loop.close()
-
-
-@pytest.fixture
-def client(connect):
-    with connect() as client:
-        yield client
 
 
 def put(client, key, value, mode="serializable"):
@@ -83,11 +30,6 @@ def put(client, key, value, mode="serializable"):
 def read_all(client):
     with client.snapshot() as snapshot:
         return dict(iter(snapshot.scan()))
-
-
-def python(program, cluster):
-    command = [sys.executable, "-c", program.replace("127.0.0.1:2379", cluster.endpoint)]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
 @tinykv.transactional
@@ -104,13 +46,12 @@ def test_both_forms_have_the_same_methods(name):
     assert methods(getattr(tinykv, name)) == methods(getattr(tinykv, f"Async{name}"))
 
 
-def test_examples_of_the_manual(tinykv_cluster):
-    examples = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", MANUAL.read_text())
-    assert len(examples) >= 3
-    for program, output in examples:
-        # Only the example of raw keys may need another API mode than the default.
-        with tinykv.Cluster() as default:
-            process = python(program, tinykv_cluster if ".raw" in program else default)
+@pytest.mark.parametrize("page", ["python.md", "recipes.md"])
+def test_examples_of_the_manual(page):
+    assert len(examples(page)) >= 5
+    for program, output in examples(page):
+        with tinykv.Cluster() as cluster:
+            process = python(program, cluster)
             assert (process.communicate(timeout=60)[0], process.returncode) == (output, 0)
 
 
@@ -120,6 +61,7 @@ def test_raw_keys(client):
     raw.put("d", "4", ttl=timedelta(hours=1))
     assert raw.batch_get(iter(["a", "b", "x"])) == {b"a": "é".encode(), b"b": b""}
     assert (raw.ttl("a"), raw.ttl("d") > 3000) == (None, True)
+    assert (raw.count(), raw.count("b", "d")) == (4, 2)
 
     assert not raw.compare_and_swap("c", None, "5")
     assert raw.compare_and_swap("c", "3", "5") == (True, b"3")
@@ -188,7 +130,9 @@ def test_block_commits_or_rolls_back(client, mode):
     assert read_all(client) == {b"a": b"1", b"b": b"new"}
     with client.snapshot(first_ts) as snapshot:
         assert snapshot.batch_get(["a", "b"]) == {b"a": b"1"}
-    assert re.fullmatch(r"TK\d{4}", pickle.loads(pickle.dumps(raised.value)).code)
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert re.fullmatch(r"TK\d{4}", error.code)
+    assert error.key == b"a"
 
 
 def test_default_mode_prevents_write_skew(client):
@@ -202,9 +146,13 @@ def test_default_mode_prevents_write_skew(client):
         second.commit()
 
 
-def test_keyspaces_are_separate(connect, client, tinykv_cluster):
-    create = ["keyspaces", "create", "shop", "-e", tinykv_cluster.endpoint]
-    subprocess.run([tinykv.program(), *create], check=True)
+def test_keyspaces_are_separate(connect, client):
+    client.create_keyspace("shop")
+    client.create_keyspace("shop", exist_ok=True)
+    for name, problem in [("shop", "exists"), ("no spaces", "name")]:
+        with pytest.raises(tinykv.RejectedError, match=problem):
+            client.create_keyspace(name)
+
     with connect(keyspace="shop") as shop:
         put(shop, "a", "1")
         assert (read_all(shop), read_all(client)) == ({b"a": b"1"}, {})
@@ -213,6 +161,18 @@ def test_keyspaces_are_separate(connect, client, tinykv_cluster):
         shop.begin()
     with pytest.raises(tinykv.RejectedError, match="missing"):
         connect(keyspace="missing").begin()
+
+
+@pytest.mark.tinykv(keyspace="shop", settings=None)
+def test_fixture_creates_a_keyspace(tinykv_client, connect):
+    tinykv_client.put("a", "1")
+    assert (connect(keyspace="shop").get("a"), connect().get("a")) == (b"1", None)
+
+
+@pytest.mark.tinykv(settings=None)
+def test_keyspace_needs_mode_v2(client):
+    with pytest.raises(tinykv.RejectedError, match=r"storage\.api=v2"):
+        client.create_keyspace("shop")
 
 
 def test_watch_resumes_after_an_outage_and_from_a_token(
@@ -285,10 +245,7 @@ def test_undetermined_commit_is_not_retried(tinykv_cluster):
 
 
 def test_manual_repeats_an_undetermined_payment_safely(tinykv_client, tinykv_cluster):
-    [recipe] = re.findall(r"```python\n([^`]*?def pay\([^`]*?)\n\n\nwith ", MANUAL.read_text())
-    namespace = {}
-    exec(recipe, namespace)
-    pay = namespace["pay"]
+    pay = definitions("python.md", "pay").pay
     tinykv_client.put("balance", "100")
 
     @tinykv.transactional
@@ -432,8 +389,9 @@ def test_pessimistic_write_conflicts_only_after_an_outdated_read(client):
     client.put("unread", "1")
 
     txn.put("unread", "2")
-    with pytest.raises(tinykv.ConflictError, match="balance"):
+    with pytest.raises(tinykv.ConflictError, match="balance") as raised:
         txn.put("balance", "90")
+    assert raised.value.key == b"balance"
     txn.rollback()
     assert client.get("balance") == b"150"
 
@@ -529,6 +487,7 @@ def test_lone_bound_is_rejected(client):
     client.raw.put("b", "1")
     with client.transaction() as txn:
         methods = [client.raw.delete_range, client.raw.watch, client.watch, txn.delete_range]
+        methods += [client.count, txn.count]
         for method in methods:
             with pytest.raises(ValueError, match="prefix"):
                 method("a")

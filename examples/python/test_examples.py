@@ -1,4 +1,4 @@
-"""Tests the recipes beside this file."""
+"""Tests the examples beside this file."""
 
 import asyncio
 import importlib
@@ -10,9 +10,7 @@ from http.client import HTTPConnection
 from wsgiref.simple_server import make_server
 
 import pytest
-from fenced_lock import FencedLock, LockLostError
 from job_queue import AsyncJobQueue, JobQueue
-from sharded_counter import ShardedCounter
 
 import tinykv
 
@@ -71,32 +69,6 @@ def test_many_workers_rarely_conflict(tinykv_cluster, caplog):
     asyncio.run(main())
     assert sorted(finished) == list(range(300))
     assert 0 < caplog.text.count("retrying a transaction") < 300
-
-
-def test_former_holder_of_a_lock_cannot_write(tinykv_client):
-    lock = FencedLock("report")
-    old = lock.acquire(tinykv_client, EXPIRED)
-    paused = tinykv_client.begin("optimistic")
-    lock.check(paused, old)
-    paused.put("report", "stale")
-
-    [new] = filter(None, in_threads(lambda _: lock.acquire(tinykv_client, LONG), range(4)))
-    with pytest.raises(tinykv.ConflictError):
-        paused.commit()
-    with pytest.raises(LockLostError):
-        lock.renew(tinykv_client, old, LONG)
-
-    lock.renew(tinykv_client, new, LONG)
-    lock.release(tinykv_client, new)
-    assert old < new < lock.acquire(tinykv_client, LONG)
-
-
-def test_counter_loses_no_addition(tinykv_client):
-    counter = ShardedCounter("visits", shards=3)
-    in_threads(lambda n: counter.add(tinykv_client, n), range(50))
-    ShardedCounter("visits/today").add(tinykv_client)
-    assert counter.total(tinykv_client) == sum(range(50))
-    assert ShardedCounter("visits", shards=1).total(tinykv_client) == sum(range(50))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
