@@ -159,7 +159,7 @@ impl Kv for Tinykv {
     ) -> CallResult<Swapped> {
         let (done, previous) =
             self.raw.compare_and_swap(key, previous, Some(value), None).await.map_err(failure)?;
-        Ok(Swapped { succeeded: done, previous })
+        Ok(Swapped { succeeded: done, previous: previous.0 })
     }
 
     async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {

@@ -1,12 +1,14 @@
 //! Delays or hangs the fsyncs of a running store.
 //!
 //! The stores preload a small library that wraps `fsync` and `fdatasync`, and reads the delay from
-//! a control file. This works with any dynamically linked tinykv binary, and needs a C compiler.
+//! a control file.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use testkit::cluster::{Cluster, NodeId};
+
+use crate::preload;
 
 /// A delay that outlasts every fault.
 pub(crate) const HANG: Duration = Duration::from_secs(24 * 3600);
@@ -28,14 +30,7 @@ pub enum Files {
 /// Builds the library, and makes every store preload it from its next start.
 pub(crate) fn install(cluster: &mut Cluster) -> anyhow::Result<()> {
     let library = cluster.dir().join(LIBRARY);
-    let source = library.with_extension("c");
-    fs::write(&source, include_str!("fsync_delay.c"))?;
-
-    let mut command = Command::new("cc");
-    command.args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).arg(&source);
-    let output = command.output().context("cannot run the C compiler cc")?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cannot build {LIBRARY}: {stderr}");
+    preload::build(&library, include_str!("fsync_delay.c"))?;
 
     for store in cluster.stores() {
         let control = control_file(cluster, store);

@@ -10,7 +10,7 @@
 //! | test run | [`run`], [`report`] |
 //! | nodes | `testkit::cluster`, [`testkit::network`], [`disks`], [`disk`] |
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
-//! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
+//! | lasting faults | [`sick`], [`fsync_delay`], [`wrong_clock`], `preload`, [`throughput`] |
 //! | region merge | [`merges`], `emptied` |
 //! | recovery procedures | [`drills`] |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect`, `admin` |
@@ -40,6 +40,7 @@ pub mod monitor;
 pub mod nemesis;
 mod one_store;
 pub mod pollers;
+mod preload;
 pub mod probe;
 pub mod report;
 pub mod run;
@@ -51,3 +52,4 @@ pub mod txn_load;
 pub mod txns;
 pub mod values;
 pub mod verify;
+pub mod wrong_clock;

@@ -33,6 +33,7 @@ mod full_disk;
 mod gc;
 mod key_mode;
 mod keyspaces;
+mod leases;
 mod live_settings;
 mod local_cluster;
 mod logs;
