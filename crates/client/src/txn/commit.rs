@@ -519,17 +519,26 @@ impl Commit {
     /// Handles a fatal `error`. Rolls the transaction back if it definitely has not committed. If
     /// it may have committed, checks its status.
     fn fail(&mut self, now: Duration, error: Error) -> Output<Finished> {
-        // After a write conflict, a missing role, a key mode conflict or an invalid key, the prewrite
-        // can never succeed, so the failure is definite. After any other error, an earlier attempt
-        // may still be in flight and commit the transaction.
+        // After a write conflict, a missing role, a wrong mode or an invalid key, the prewrite can
+        // never succeed, so the failure is definite. After any other error, an earlier attempt may
+        // still be in flight and commit the transaction.
         let is_definite = if mutant!("client_reports_undetermined_as_failed") {
             true
         } else if self.may_be_decided {
-            use Code::{KeyModeConflict, KeyTooLarge, RoleMissing};
+            use Code::{
+                ApiVersionMismatch, KeyModeConflict, KeyTooLarge, KeyspacePrefix, RoleMissing,
+            };
             matches!(
                 error,
                 Error::WriteConflict { .. }
-                    | Error::Refused { code: RoleMissing | KeyModeConflict | KeyTooLarge, .. }
+                    | Error::Refused {
+                        code: RoleMissing
+                            | KeyModeConflict
+                            | ApiVersionMismatch
+                            | KeyspacePrefix
+                            | KeyTooLarge,
+                        ..
+                    }
             ) || error == plan::empty_key()
         } else {
             error.kind() != Kind::Undetermined

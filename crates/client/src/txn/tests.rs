@@ -370,7 +370,9 @@ fn commit_with_all_responses_lost_is_undetermined() {
 
 #[test]
 fn permanent_rejection_is_definite_unless_response_was_lost() {
-    for code in [Code::RoleMissing, Code::KeyModeConflict, Code::BelowSafePoint] {
+    for code in
+        [Code::RoleMissing, Code::KeyModeConflict, Code::ApiVersionMismatch, Code::BelowSafePoint]
+    {
         let message = "permission denied".to_owned();
         let rejected = Error::Refused { code, message: message.clone() };
         for mode in MODES {
