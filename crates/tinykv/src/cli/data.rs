@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use client::Direction;
-use types::{KeyMode, KeyRange, TimeStamp, limits, parse};
+use types::{Code, KeyMode, KeyRange, TimeStamp, limits, parse};
 
 use super::{
     CliError, Format, Global, confirm::confirm, connection::block_on, key_mode::PinNotice, output,
@@ -425,7 +425,15 @@ async fn execute(
         PinNotice::default()
     };
 
-    let result = scope.autocommit(&client, mode, op, format, &mut out).await;
+    let mut result = scope.autocommit(&client, mode, op, format, &mut out).await;
+
+    // Another client's first write may have pinned the other mode since this command chose its own.
+    if result.as_ref().is_err_and(|error| error.code() == Some(Code::KeyModeConflict)) {
+        let pinned = scope.mode(&client).await?;
+        if pinned != mode {
+            result = scope.autocommit(&client, pinned, op, format, &mut out).await;
+        }
+    }
     notice.check(global, &client).await;
     result
 }
