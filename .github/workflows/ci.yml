@@ -28,6 +28,9 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 26
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny

@@ -17,7 +17,7 @@ jobs:
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: rustup toolchain install
       - run: pip install cargo-zigbuild ziglang
       - run: cargo xtask package --portable --out dist

@@ -12,8 +12,9 @@ import shutil
 import statistics
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, List, Sequence
+from typing import Any
 
 from cluster import Cluster
 from slow_disk import SlowDisk
@@ -83,7 +84,7 @@ class Postgres:
         return subprocess.check_output(command, user="postgres", cwd="/", env=env, text=True)
 
     def rate(
-        self, statements: List[str], clients: int, seconds: int, options: Sequence[str] = ()
+        self, statements: list[str], clients: int, seconds: int, options: Sequence[str] = ()
     ) -> float:
         arguments = ["--no-vacuum", f"--time={seconds}", f"--client={clients}", *options]
         for number, sql in enumerate(statements):

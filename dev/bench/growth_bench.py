@@ -9,9 +9,10 @@ import json
 import statistics
 import tempfile
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Callable, List, NamedTuple
+from typing import NamedTuple
 
 from cluster import Cluster, Node, free_address
 from disk_bench import Tinykv
@@ -74,7 +75,7 @@ class Growth:
             for disk in self.disks[: len(self.cluster.stores)]:
                 disk.evict()
 
-    def run(self, name: str, periods: int) -> List[float]:
+    def run(self, name: str, periods: int) -> list[float]:
         """Returns the throughput in the last third of each phase."""
         workload = WORKLOADS[name]
         levels = []
@@ -118,7 +119,9 @@ def main() -> None:
             runs = {key: threads.submit(it.run, name, periods) for key, it in clusters.items()}
             for key, run in runs.items():
                 first, *later = run.result()
-                figures.update({f"{key}.{n}": it / first for n, it in zip(STORES[1:], later)})
+                figures.update(
+                    {f"{key}.{n}": it / first for n, it in zip(STORES[1:], later, strict=False)}
+                )
 
     print(json.dumps({"figures": figures}))
 

@@ -9,7 +9,6 @@ import json
 import statistics
 import tempfile
 from pathlib import Path
-from typing import Dict, List, Tuple
 
 from cluster import Cluster
 from disk_bench import MEMORY, UPDATE, Postgres, Tinykv
@@ -25,7 +24,7 @@ VALUE_BYTES = 1000
 PERIOD_SECONDS = 10
 
 # The rate of each period, and the latency of the longest write in seconds.
-Result = Tuple[List[float], float]
+Result = tuple[list[float], float]
 
 
 def run_tinykv(binary: str, disk: SlowDisk, rows: int, periods: int) -> Result:
@@ -53,7 +52,7 @@ def run_postgres(disk: SlowDisk, rows: int, periods: int) -> Result:
     return rates, max(float(line[5]) for line in lines) / 1e6
 
 
-def summarize(name: str, result: Result) -> Dict[str, float]:
+def summarize(name: str, result: Result) -> dict[str, float]:
     rates, longest = result
     print(f"{name}: {[round(rate) for rate in rates]} writes/s", flush=True)
 

@@ -11,9 +11,10 @@ import statistics
 import tempfile
 import time
 import uuid
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Callable, List
+from typing import Any
 
 import tikv_client
 import tikv_client.asynchronous
@@ -25,7 +26,7 @@ import tinykv
 Begin = Callable[[], Any]
 
 
-def new_keys() -> List[bytes]:
+def new_keys() -> list[bytes]:
     return [uuid.uuid4().hex.encode() for _ in range(2)]
 
 

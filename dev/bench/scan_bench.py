@@ -15,8 +15,8 @@ import subprocess
 import tempfile
 import time
 import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Callable, Iterator
 
 from cluster import Cluster, free_address
 
@@ -138,7 +138,7 @@ def main() -> None:
         figures = {}
         for name, query in QUERIES.items():
             rounds = [measure(query, store_stat, args) for _ in range(args.rounds)]
-            ours, theirs = map(statistics.median, zip(*rounds))
+            ours, theirs = map(statistics.median, zip(*rounds, strict=False))
             ratio = statistics.median(ours / theirs for ours, theirs in rounds)
             print(f"{name}: {ours:.0f} ns per row, PostgreSQL {theirs:.0f} ns, ratio {ratio:.2f}")
             figures[f"{name}.tinykv_ns"] = ours

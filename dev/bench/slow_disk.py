@@ -10,8 +10,9 @@ import os
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Dict, Iterator, Optional
+from typing import Any
 
 import mfusepy
 
@@ -38,7 +39,7 @@ class DelayedFile(mfusepy.Operations):
         conn_info.max_background = conn_info.congestion_threshold = QUEUE_DEPTH
         self.mounted.set()
 
-    def getattr(self, path: str, fh: Optional[int] = None) -> Dict[str, int]:
+    def getattr(self, path: str, fh: int | None = None) -> dict[str, int]:
         return {"st_mode": os.fstat(self.image).st_mode, "st_nlink": 1, "st_size": SIZE}
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:

@@ -75,21 +75,21 @@ def run_batch(
     queries = generator.queries(count)
 
     sample = queries[::EXPLAIN_INTERVAL]
-    for query, (pushed, reference) in zip(sample, server.explain(sample)):
+    for query, (pushed, reference) in zip(sample, server.explain(sample), strict=False):
         if reference.functions():
             raise ServerError(f"the blacklist does not stop {reference.pushed} in {query.sql()}")
         report.add_plan(pushed)
 
     comparisons = server.compare(queries)
     differences = []
-    for one, found in zip(comparisons, excuses(comparisons, server.compare)):
+    for one, found in zip(comparisons, excuses(comparisons, server.compare), strict=False):
         report.add_comparison(one, found)
         if found is None:
             differences.append(one)
 
     differences.sort(key=lambda one: (report.familiarity(one), one.difference() or 0))
     minimal = shrink(differences[:shrink_max], server.compare)
-    for one, plans in zip(minimal, server.explain([one.query for one in minimal])):
+    for one, plans in zip(minimal, server.explain([one.query for one in minimal]), strict=False):
         report.add_minimal(one, plans, table)
 
 

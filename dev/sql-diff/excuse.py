@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from typing import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 
 import models
 from domains import DOMAINS
@@ -71,7 +71,7 @@ def excuses(comparisons: Sequence[Comparison], compare: Compare) -> list[set[Exc
         return [known[query] for query in queries]
 
     while len(verdicts) < len(comparisons):
-        known.update(zip(needed, compare(needed)))
+        known.update(zip(needed, compare(needed), strict=False))
         needed.clear()
         for at, one in enumerate(comparisons):
             if at not in verdicts:
@@ -351,7 +351,7 @@ def _evaluator(one: Comparison, compare: Compare) -> Proofs:
     shape = query.shape if query.is_write() else "value"
     parts = [side._replace(expr=c, shape=shape) for c in calls for side in (query, row_wise)]
     outcomes = [part.reference for part in compare(parts)]
-    pairs = list(zip(outcomes[::2], outcomes[1::2]))
+    pairs = list(zip(outcomes[::2], outcomes[1::2], strict=False))
     disputed = [message for a, b in pairs for message in _unmatched(a.messages(), b.messages())]
     are_rows_disputed = any(a.rows != b.rows for a, b in pairs)
     if pushed.error or reference.error:

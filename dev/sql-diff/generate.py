@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from typing import Sequence
+from collections.abc import Sequence
 
 from catalog import AGGREGATES, FORMS, PROJECTED, Form
 from domains import COLUMN_ONLY, COLUMN_TYPES, DOMAINS, GENERAL, NUMBERS, TYPES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from typing import Callable, Sequence
+from collections.abc import Callable, Sequence
 
 from query import Expr
 
@@ -34,7 +34,7 @@ def is_math_result(function: str, operands: Sequence[float], result: float | Non
     """Checks a result against the C library. None is NULL, and infinity is an overflow error."""
     try:
         expected = MATH[function](*operands)
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         return result is None
     except OverflowError:
         return result == math.inf

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import Iterable, NamedTuple, Optional, Sequence, Tuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from query import Query
 
-Row = Tuple[Optional[bytes], ...]
+Row = tuple[bytes | None, ...]
 
 # TiDB passes only these codes on from a store. It reports any other code as an unknown error.
 _STORE_CODES = {1292, 1365, 1690}

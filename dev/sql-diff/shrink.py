@@ -6,7 +6,7 @@ Switching the blacklist is slow, so each round tries the candidates of all diffe
 from __future__ import annotations
 
 import itertools
-from typing import Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from domains import COLUMN_TYPES
 from excuse import Compare, excuses
@@ -22,11 +22,11 @@ def shrink(differences: Sequence[Comparison], compare: Compare) -> list[Comparis
         results = iter(compare([query for queries in candidates for query in queries]))
         kept = [
             [one for one in itertools.islice(results, len(queries)) if _is_as_serious(one, current)]
-            for current, queries in zip(differences, candidates)
+            for current, queries in zip(differences, candidates, strict=False)
         ]
         verdicts = iter(excuses([one for group in kept for one in group], compare))
         reduced = []
-        for current, group in zip(differences, kept):
+        for current, group in zip(differences, kept, strict=False):
             faults = [one for one in group if next(verdicts) is None]
             if faults:
                 reduced.append(faults[0])

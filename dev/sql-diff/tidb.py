@@ -6,8 +6,9 @@ import contextlib
 import queue
 import re
 import uuid
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Callable, Iterator, NamedTuple, Sequence, TypeVar
+from typing import NamedTuple, TypeVar
 
 import pymysql  # type: ignore[import-untyped]
 from catalog import BLACKLIST
@@ -127,7 +128,7 @@ class Server:
 
     def compare(self, queries: Sequence[Query]) -> list[Comparison]:
         outcomes = self._on_both_sides(Session.run, queries)
-        return [Comparison(query, *pair) for query, pair in zip(queries, outcomes)]
+        return [Comparison(query, *pair) for query, pair in zip(queries, outcomes, strict=False)]
 
     def explain(self, queries: Sequence[Query]) -> list[tuple[Plan, Plan]]:
         """Returns the plan of each query with pushdown, and without it."""
@@ -155,7 +156,9 @@ class Server:
             return [result for results in tasks for result in results]
 
         # With every store type in a row, TiDB would also stop deriving key ranges.
-        return list(zip(side("tiflash", "ON"), side("tikv", "OFF"))) if queries else []
+        return (
+            list(zip(side("tiflash", "ON"), side("tikv", "OFF"), strict=False)) if queries else []
+        )
 
 
 @contextlib.contextmanager

@@ -12,8 +12,9 @@ from __future__ import annotations
 import itertools
 import random
 import uuid
+from collections.abc import Iterator
 from datetime import timedelta
-from typing import Iterator, NamedTuple
+from typing import NamedTuple
 from urllib.parse import quote
 
 import tinykv

@@ -10,7 +10,8 @@ The caller chooses an order's ID, so it can safely repeat a request whose outcom
 from __future__ import annotations
 
 import logging
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from job_queue import JobQueue
 

@@ -29,7 +29,7 @@ class Region(NamedTuple):
     end: str
     version: int
 
-    def has_absorbed(self, other: "Region") -> bool:
+    def has_absorbed(self, other: Region) -> bool:
         """A region keeps its start key for life, so only a merge gives that key a new owner."""
         contains = self.start <= other.start and (not self.end or other.start < self.end)
         return contains and self.id != other.id and other.version < self.version
@@ -68,7 +68,7 @@ class Reshaper(threading.Thread):
             while not self.stopped.wait(INTERVAL_S):
                 try:
                     self.step(random.choice(self.schedulers))
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     # The scheduler is down, or it rejects the request for the moment.
                     continue
         except Exception as error:  # noqa: BLE001

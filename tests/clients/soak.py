@@ -17,8 +17,9 @@ import subprocess
 import tempfile
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable, List, NamedTuple
+from typing import NamedTuple
 
 from cluster import Cluster, Node, free_address
 
@@ -48,8 +49,8 @@ class Soak:
         self.folder = folder
         self.cluster = cluster
         self.start = time.monotonic()
-        self.samples: List[Sample] = []
-        self.resized_at: List[float] = []
+        self.samples: list[Sample] = []
+        self.resized_at: list[float] = []
 
         # The follower is no node, but it is started and killed like one.
         self.backups = str(folder / "backups")
@@ -64,7 +65,7 @@ class Soak:
         command = [self.binary, "-e", endpoints or self.cluster.endpoints, "--timeout", "60s"]
         return subprocess.check_output([*command, *arguments])
 
-    def sample(self, client: "subprocess.Popen[str]") -> None:
+    def sample(self, client: subprocess.Popen[str]) -> None:
         """Records a sample for every few counts that the client prints."""
         assert client.stdout
         previous, previous_minute = 0, self.minute()
@@ -81,7 +82,7 @@ class Soak:
     def inject_faults(self, minutes: float) -> int:
         """Injects faults and resizes the cluster. Returns the number of faults."""
         stores = self.cluster.stores
-        faults: List[Callable[[], None]] = [
+        faults: list[Callable[[], None]] = [
             lambda: restart(random.choice(stores), 0),
             lambda: restart(self.cluster.leader(), 5),
             lambda: pause(random.choice(stores), 15),
@@ -127,7 +128,7 @@ class Soak:
         exited = [it for it in [*self.cluster.stores, *others] if it.process.poll() is not None]
 
         listed = [it["store"]["address"] for it in self.cluster.ask("/pd/api/v1/stores")["stores"]]
-        for store, address in zip(list(self.cluster.stores), addresses(self.cluster)):
+        for store, address in zip(list(self.cluster.stores), addresses(self.cluster), strict=False):
             if address not in listed:
                 self.cluster.stores.remove(store)
                 store.kill()
@@ -168,14 +169,16 @@ class Soak:
         # Compare the time before the cluster has grown with the end, after it has shrunk again.
         early = [it for it in self.samples if GROW_AT / 2 < it.minute / minutes < GROW_AT]
         late = self.samples[-len(early) :]
-        before, after = (Sample(*map(statistics.median, zip(*it))) for it in (early, late))
+        before, after = (
+            Sample(*map(statistics.median, zip(*it, strict=False))) for it in (early, late)
+        )
         print(f"early: {before}\nlate: {after}")
         assert after.writes_per_second > 0.9 * before.writes_per_second, "throughput has fallen"
         assert after.memory_mib < 1.25 * before.memory_mib, "memory keeps growing"
         assert after.disk_mib < 1.25 * before.disk_mib, "disk usage keeps growing"
 
 
-def addresses(cluster: Cluster) -> List[str]:
+def addresses(cluster: Cluster) -> list[str]:
     return [store.command[store.command.index("--addr") + 1] for store in cluster.stores]
 
 
@@ -209,7 +212,7 @@ def disk_mib(folder: Path) -> float:
     return blocks * 512 / 2**20
 
 
-def draw(samples: List[Sample], resized_at: List[float]) -> str:
+def draw(samples: list[Sample], resized_at: list[float]) -> str:
     """Returns an SVG image with one panel per curve."""
     titles = [
         "Overwrites per second",
@@ -234,7 +237,7 @@ def draw(samples: List[Sample], resized_at: List[float]) -> str:
             f'<polyline points="{" ".join(points)}" fill="none" stroke="#2f62e8"/>',
         ]
 
-    marks = zip([0, *resized_at], ["3 stores", "5 stores", "3 stores"])
+    marks = zip([0, *resized_at], ["3 stores", "5 stores", "3 stores"], strict=False)
     for minute, label in marks:
         parts.append(f'<path d="M{x(minute)} 30V400" stroke="#888" stroke-dasharray="2 4"/>')
         parts.append(f'<text x="{x(minute)}" y="415">{minute:.0f} min: {label}</text>')

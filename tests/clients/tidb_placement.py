@@ -9,8 +9,8 @@ import subprocess
 import sys
 import time
 import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Callable, Iterator
 
 from checks import Checks
 from cluster import Cluster, free_address
@@ -53,7 +53,7 @@ def eventually(name: str, attempt: Callable[[], object]) -> None:
 
 def labelled_cluster(name: str, schedulers: int) -> Cluster:
     cluster = Cluster(TINYKV, Path(SCRATCH, name), len(ZONES), SETTINGS, schedulers)
-    for store, zone in zip(cluster.stores, ZONES):
+    for store, zone in zip(cluster.stores, ZONES, strict=False):
         store.command += ["--config", f"node.labels=region={zone[0]},zone={zone}"]
     return cluster
 

@@ -13,7 +13,6 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import List
 
 ALLOW = 0x7FFF0000
 ERRNO = 0x00050000
@@ -23,7 +22,7 @@ KILL = 0x80000000
 NUMBERS = {"cachestat": 451}
 
 
-def expand(name: str) -> List[str]:
+def expand(name: str) -> list[str]:
     """Returns the calls of a systemd group such as `@system-service`, or the single call."""
     if not name.startswith("@"):
         return [name]
@@ -32,14 +31,14 @@ def expand(name: str) -> List[str]:
     return [call for it in members if it and not it.startswith("#") for call in expand(it)]
 
 
-def allowed_by(unit: Path) -> List[str]:
+def allowed_by(unit: Path) -> list[str]:
     """Returns the calls that a unit allows."""
     settings = (line.partition("=") for line in unit.read_text().splitlines())
     lists = (value.split() for key, _, value in settings if key == "SystemCallFilter")
     return [call for names in lists for name in names for call in expand(name)]
 
 
-def install(calls: List[str], action: int, default: int) -> None:
+def install(calls: list[str], action: int, default: int) -> None:
     """Applies `action` to `calls`, and `default` to all other calls."""
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p

@@ -27,7 +27,7 @@ class Worker:
         self.undetermined = 0
 
     def changes(self):
-        return [*zip(random.sample(ACCOUNTS, 2), (-7, 7)), (self.key, 1)]
+        return [*zip(random.sample(ACCOUNTS, 2), (-7, 7), strict=False), (self.key, 1)]
 
     def run(self, client):
         @self.transactional

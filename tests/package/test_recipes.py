@@ -47,7 +47,7 @@ def test_former_holder_of_a_lease_cannot_write(tinykv_client, mode):
     assert client.get("report") is None
 
     outcomes = in_threads(lambda owner: recipe.acquire(client, lease, owner, 3600), "abcdefgh")
-    [new] = [owner for owner, is_holder in zip("abcdefgh", outcomes) if is_holder]
+    [new] = [owner for owner, is_holder in zip("abcdefgh", outcomes, strict=False) if is_holder]
     assert recipe.acquire(client, lease, new, 3600)
     for call, arguments in [(recipe.renew, [3600]), (recipe.release, [])]:
         with pytest.raises(recipe.LeaseLostError):

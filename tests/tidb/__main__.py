@@ -19,8 +19,8 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Iterator
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "clients"))
 

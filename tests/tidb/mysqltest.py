@@ -7,13 +7,13 @@ so the caller only has to compare the two.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Iterator, List
 
 import pymysql  # type: ignore[import-untyped]
 
 # The first row holds the column names.
-Table = List[List[str]]
+Table = list[list[str]]
 
 # The .result files were recorded with these settings.
 SETTINGS = """SET time_zone = 'Asia/Shanghai', tidb_init_chunk_size = 1, tidb_max_chunk_size = 32,
@@ -164,7 +164,7 @@ def parse(path: Path) -> Iterator[tuple[str, str]]:
 def render(table: Table, modifiers: dict[str, str]) -> list[str]:
     header, *rows = table
     words = modifiers.get("replace_column", "").split()
-    columns = dict(zip(map(int, words[::2]), words[1::2]))
+    columns = dict(zip(map(int, words[::2]), words[1::2], strict=False))
     rows = [[columns.get(number, cell) for number, cell in enumerate(row, 1)] for row in rows]
     if "replace_regex" in modifiers:
         # After this directive, the .result files show an empty cell as NULL.

@@ -73,8 +73,14 @@ const TIKV_CLIENT: &str = "tikv-client==0.0.4";
 /// The pip requirement that pins the version of the tikv-python package.
 pub(crate) const TIKV_PYTHON: &str = "tikv-python==0.1.1";
 
-/// The pip requirement for the last version of pytest that supports Python 3.8, as the wheel does.
-pub(crate) const PYTEST: &str = "pytest==8.3.5";
+/// The pip requirement that pins the version of pytest.
+pub(crate) const PYTEST: &str = "pytest==9.2.0";
+
+/// The Python version of the project's scripts.
+pub(crate) const PYTHON: &str = "3.15";
+
+/// The only Python version for which the tikv-client package has a wheel.
+const TIKV_CLIENT_PYTHON: &str = "3.11";
 
 /// The Python client tests. Each entry consists of a script in `tests/clients`, the client's pip
 /// requirement, and the settings for the test cluster.
@@ -422,14 +428,16 @@ pub(crate) fn checks_passed(output: &str) -> Option<u64> {
 /// Returns the path of the environment's interpreter. `packages` is a space-separated list of
 /// `name==version`.
 pub(crate) fn venv(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
-    let dir = cache.join(packages.replace("==", "-").replace(' ', "+"));
+    let has_tikv_client = packages.split(' ').any(|package| package.starts_with("tikv-client=="));
+    let version = if has_tikv_client { TIKV_CLIENT_PYTHON } else { PYTHON };
+    let dir = cache.join(format!("{version}+{}", packages.replace("==", "-").replace(' ', "+")));
     let python = dir.join("bin/python");
     let complete = dir.join(".complete");
     if complete.exists() && capture(with_timeout(RUN_TIMEOUT, &python).arg("--version")).is_ok() {
         return Ok(python);
     }
     let _ = fs::remove_dir_all(&dir);
-    let interpreter = interpreter()?;
+    let interpreter = find_python(version)?;
     stream(with_timeout(RUN_TIMEOUT, &interpreter).args(["-m", "venv"]).arg(&dir))?;
     let arguments =
         ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"];
@@ -438,19 +446,22 @@ pub(crate) fn venv(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
     Ok(python)
 }
 
-/// Returns the command name of a CPython 3.11 interpreter. The tikv-client package publishes a
-/// wheel only for that Python version.
+/// Returns the command name of the interpreter for the project's scripts.
 pub(crate) fn interpreter() -> anyhow::Result<PathBuf> {
-    for name in ["python3.11", "python3"] {
-        let version = capture(
-            with_timeout(RUN_TIMEOUT, name)
+    find_python(PYTHON)
+}
+
+fn find_python(version: &str) -> anyhow::Result<PathBuf> {
+    for name in [format!("python{version}"), "python3".to_owned()] {
+        let found = capture(
+            with_timeout(RUN_TIMEOUT, &name)
                 .args(["-c", "import sys, venv, ensurepip; print(sys.version)"]),
         );
-        if version.is_ok_and(|version| version.starts_with("3.11.")) {
+        if found.is_ok_and(|found| found.starts_with(&format!("{version}."))) {
             return Ok(name.into());
         }
     }
-    bail!("cannot find CPython 3.11 with venv (Debian packages python3.11, python3.11-venv)")
+    bail!("cannot find CPython {version} with venv: put python{version} in the PATH")
 }
 
 #[cfg(test)]

@@ -11,14 +11,16 @@ use anyhow::ensure;
 
 use crate::{
     browser,
-    clients::{PYTEST, venv},
+    clients::{PYTEST, PYTHON, venv},
     go_clients,
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
-/// The Python tools. mypy checks the code for Python 3.8, which newer versions of mypy do not
-/// support. It also reads pytest's dependency `packaging`, whose newer versions use later syntax.
-const PYTHON_TOOLS: &str = "ruff==0.17.8 mypy==1.14.1 packaging==24.2";
+const PYTHON_TOOLS: &str = "ruff==0.17.9 mypy==2.5.0";
+
+/// The oldest Python version of the package's client, and the oldest that mypy supports. ruff checks
+/// the syntax for the older versions on which the package's test clusters run.
+const PACKAGE_PYTHON: &str = "3.10";
 
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
@@ -89,10 +91,15 @@ fn python(root: &Path) -> anyhow::Result<u64> {
     stream(tool("ruff").args(["format", "--diff"]).args(&files))?;
 
     // The TiDB runner needs its own mypy run, because sql-diff also has a module `__main__`.
-    let tidb = files.iter().filter(|file| file.starts_with("tests/tidb")).collect();
-    for (name, sources) in [("mypy", sources), ("mypy-tidb", tidb)] {
+    let under = |dir: &str| Vec::from_iter(files.iter().filter(|file| file.starts_with(dir)));
+    let runs = [
+        ("mypy", PYTHON, sources),
+        ("mypy-package", PACKAGE_PYTHON, under("packaging/python")),
+        ("mypy-tidb", PYTHON, under("tests/tidb")),
+    ];
+    for (name, version, sources) in runs {
         let mut mypy = tool("mypy");
-        mypy.args(["--strict", "--python-version", "3.8", "--cache-dir"]).arg(cache.join(name));
+        mypy.args(["--strict", "--python-version", version, "--cache-dir"]).arg(cache.join(name));
         // The excluded files have no annotations. Read their names, but do not report them.
         mypy.args(["--follow-imports", "silent", "--untyped-calls-exclude", "tinykv.Cluster"]);
         stream(mypy.args(sources))?;

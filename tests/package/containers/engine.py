@@ -19,8 +19,9 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Any
 
 SOURCE = Path(__file__).resolve().parents[3]
 SCRATCH = Path("/run/containers")
@@ -194,7 +195,7 @@ def http_status(address: str, path: str, timeout_s: float = 30, **headers: str) 
         try:
             connection.request("GET", path, headers=headers)
             return connection.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0
 
 

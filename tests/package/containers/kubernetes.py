@@ -13,14 +13,14 @@ import shlex
 import subprocess
 import time
 from pathlib import Path
-from typing import Any, Dict
+from typing import Any
 
 import control_plane
 import engine
 from control_plane import NAMESPACE, api
 from engine import Container, background
 
-Manifest = Dict[str, Any]
+Manifest = dict[str, Any]
 
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 

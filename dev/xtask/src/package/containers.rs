@@ -12,7 +12,7 @@ use crate::{
     run::{Command, Executed, cache, capture, with_timeout},
 };
 
-const PYYAML: &str = "PyYAML==6.0.2";
+const PYYAML: &str = "PyYAML==6.0.5";
 
 /// The timeout for each script.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);

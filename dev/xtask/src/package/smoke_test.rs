@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::{NOTICES, Packages, containers, pack};
 use crate::{
-    clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
+    clients::{PYTEST, PYTHON, TIKV_PYTHON, checks_passed, interpreter, venv},
     programs,
     run::{Command, Executed, cache, capture, stream, with_timeout},
 };
@@ -84,7 +84,7 @@ fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<St
 /// Installs the wheel into a dedicated Python virtual environment, and runs
 /// `tests/package/wheel.py` in that environment. Returns the number of checks that passed.
 fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
-    let environment = dir.join("python");
+    let environment = dir.join(format!("python{PYTHON}"));
     let python = environment.join("bin/python");
     if capture(with_timeout(TIMEOUT, &python).args(["-m", "pip", "--version"])).is_err() {
         let _ = fs::remove_dir_all(&environment);
