@@ -54,6 +54,7 @@ mod pacer;
 mod prefetch;
 mod row_cache;
 mod tree;
+mod visible;
 mod write_buffer;
 
 pub use batch::{Op, WriteBatch};
@@ -420,9 +421,9 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
     /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator skips
-    /// any number of consecutive tombstones, which can be slow. A bounded iterator returns
-    /// [`Error::Interrupted`] instead of skipping a long run of tombstones, provided that the
-    /// engine can detect the run.
+    /// any number of consecutive tombstones, which is slow the first time. A bounded iterator
+    /// returns [`Error::Interrupted`] instead of skipping a long run of tombstones, provided that
+    /// the engine can detect the run.
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(cf, range)
     }
@@ -431,6 +432,20 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     /// block cache do so, to avoid evicting hot data.
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(cf, range)
+    }
+
+    /// Returns an iterator that also stops at tombstones ([`Iter::is_tombstone`]). The layers of an
+    /// engine use this to implement the iterators above, which other callers should use.
+    fn entries(
+        &self,
+        cf: ColumnFamily,
+        range: &KeyRange,
+        caching: Caching,
+    ) -> Result<Box<dyn Iter>> {
+        match caching {
+            Caching::Fill => self.iter(cf, range),
+            Caching::Bypass => self.scan(cf, range),
+        }
     }
 
     /// Returns a lower bound for the sequence numbers of all pairs that reach the SSTs after this
@@ -503,8 +518,20 @@ pub trait Iter: Send {
         Ok(self.valid())
     }
 
+    /// Allows the iterator to omit expired values, so that a repeated scan does not step over them
+    /// again. The iterator may still stop at any of them, so the caller must check each value.
+    #[expect(unused_variables, reason = "only some engines remember expired ranges")]
+    fn may_skip_expired(&mut self, expiry: Expiry) {}
+
     /// Returns true if the iterator is positioned at a pair.
     fn valid(&self) -> bool;
+
+    /// Returns true if the current key is deleted, and has no value. Only an iterator from
+    /// [`Snapshot::entries`] stops at such a key. Its [`visit`](Iter::visit) stops there too,
+    /// without calling the visitor. The iterator must be valid.
+    fn is_tombstone(&self) -> bool {
+        false
+    }
 
     /// Returns the current key. The iterator must be valid.
     fn key(&self) -> &[u8];
@@ -527,6 +554,25 @@ pub trait Iter: Send {
     fn value_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.value())
     }
+}
+
+/// How an iterator uses the block cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caching {
+    /// Like [`Snapshot::iter`].
+    Fill,
+    /// Like [`Snapshot::scan`].
+    Bypass,
+}
+
+/// Tells an iterator which values have expired (see [`Iter::may_skip_expired`]).
+#[derive(Clone, Copy, Debug)]
+pub struct Expiry {
+    /// The reader's time. A value has expired if its expiry time is not later.
+    pub now: u64,
+    /// Returns the expiry time of a value, if it has one. All readers of a column family must use
+    /// the same function.
+    pub of: fn(&[u8]) -> Option<u64>,
 }
 
 /// Receives a key and its value, and returns whether it accepts them. A declined pair may be

@@ -12,7 +12,7 @@ use std::{
 use runtime::blocking::is_probing;
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor};
+use crate::{ColumnFamily, Error, Expiry, Iter, Result, Snapshot, Visitor};
 
 /// The work that a meter charges for a seek and for a point read, measured in iterator steps.
 const SEEK_COST: u64 = 8;
@@ -262,6 +262,10 @@ impl Iter for MeteredIter {
             self.meter.count_versions(accepted - u64::from(!is_valid));
         }
         failure.map_or(Ok(is_valid), Err)
+    }
+
+    fn may_skip_expired(&mut self, expiry: Expiry) {
+        self.iter.may_skip_expired(expiry);
     }
 
     fn valid(&self) -> bool {

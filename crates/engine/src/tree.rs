@@ -8,8 +8,9 @@
 //! keys of its children.
 //!
 //! Each child pointer stores the total size of its subtree, so the size and the middle of a range
-//! can also be found in O(log n) time. Column families, batches and durability are left to the
-//! tree's users.
+//! can also be found in O(log n) time. It also stores a bound for the subtree's batch numbers, so a
+//! search for recent values skips the old subtrees. Column families, atomicity and durability are
+//! left to the tree's users.
 
 mod cursor;
 mod inner;
@@ -23,7 +24,7 @@ pub(crate) use cursor::Cursor;
 use inner::{Child, Inner, Right};
 use sorted::Sorted;
 
-use crate::batch::owned;
+use crate::{Direction, batch::owned};
 
 /// The maximum number of entries in a leaf and of children in an inner node. At this size, nodes
 /// are cheap to copy and a million keys still fit in four levels.
@@ -37,6 +38,12 @@ const MERGE_THRESHOLD: usize = FANOUT / 4;
 pub(crate) trait Value: Clone {
     /// Returns the size of the value in bytes.
     fn len(&self) -> usize;
+
+    /// Returns the number of the batch that wrote the value, or 0 if [`Tree::first_after_batch`]
+    /// should never find it.
+    fn batch(&self) -> u64 {
+        0
+    }
 }
 
 impl Value for Bytes {
@@ -120,11 +127,12 @@ impl<V: Value> Tree<V> {
         value: impl FnOnce(Option<&V>) -> V,
     ) {
         let mut right = None;
-        let delta = insert(&mut self.root, key, new_key, value, &mut right);
+        let (delta, _) = insert(&mut self.root, key, new_key, value, &mut right);
         self.bytes = self.bytes.wrapping_add_signed(delta);
         if let Some(right) = right {
             let node = std::mem::replace(&mut self.root, Arc::new(Node::Leaf(Leaf::default())));
-            let left = Child { bytes: self.bytes - right.child.bytes, node };
+            let bytes = self.bytes - right.child.bytes;
+            let left = Child { bytes, batch_max: node.batch_max(), node };
             self.root = Arc::new(Node::Inner(Inner::new(left, right)));
         }
     }
@@ -193,6 +201,19 @@ impl<V: Value> Tree<V> {
     /// Returns the position of the first entry in `range`.
     pub(crate) fn first_in(&self, range: &KeyRange) -> Option<Position<V>> {
         self.at_or_after(&range.start).filter(|first| range.contains(&first.entry().key))
+    }
+
+    /// Returns the first key of `range` in `direction` whose value was written after batch `number`.
+    /// Adds the number of searched leaves to `leaves`. Only a leaf that has had such a value is
+    /// searched, unless it is the root.
+    pub(crate) fn first_after_batch(
+        &self,
+        range: &KeyRange,
+        number: u64,
+        direction: Direction,
+        leaves: &mut usize,
+    ) -> Option<&Bytes> {
+        first_after_batch(&self.root, range, number, direction, leaves)
     }
 
     /// Returns the position of the entry that contains byte `offset`, as if all keys and values in
@@ -292,6 +313,14 @@ impl<V: Value> Node<V> {
         }
     }
 
+    fn batch_max(&self) -> u64 {
+        let max = match self {
+            Node::Leaf(leaf) => leaf.items().iter().map(|entry| entry.value.batch()).max(),
+            Node::Inner(inner) => inner.children().iter().map(|child| child.batch_max).max(),
+        };
+        max.unwrap_or(0)
+    }
+
     fn entries(&self) -> &[Arc<Entry<V>>] {
         match self {
             Node::Leaf(leaf) => leaf.items(),
@@ -311,7 +340,9 @@ impl<V: Value> Node<V> {
                 (separator, Node::Inner(right))
             }
         };
-        Right { separator, child: Child { bytes: node.bytes(), node: Arc::new(node) } }
+        let child =
+            Child { bytes: node.bytes(), batch_max: node.batch_max(), node: Arc::new(node) };
+        Right { separator, child }
     }
 
     /// Appends the contents of the right sibling. `separator` is the separator key between the two
@@ -348,48 +379,51 @@ fn locate_offset(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<u
     None
 }
 
-/// Inserts an entry into the subtree at `node`. Returns the change in the subtree's size. If `node`
-/// is split, `right` receives its right half.
+/// Inserts an entry into the subtree at `node`. Returns the change in the subtree's size, and the
+/// value's batch number. If `node` is split, `right` receives its right half.
 fn insert<V: Value>(
     node: &mut Arc<Node<V>>,
     key: &[u8],
     new_key: impl FnOnce() -> Bytes,
     value: impl FnOnce(Option<&V>) -> V,
     right: &mut Option<Right<V>>,
-) -> i64 {
+) -> (i64, u64) {
     let node = Arc::make_mut(node);
-    let delta = match node {
+    let inserted = match node {
         Node::Leaf(leaf) => match leaf.find(key) {
             Ok(i) => {
                 let entry = leaf.item_mut(i);
-                set(entry, value(Some(&entry.value)))
+                let value = value(Some(&entry.value));
+                let batch = value.batch();
+                (set(entry, value), batch)
             }
             Err(i) => {
                 let entry = Entry { key: new_key(), value: value(None) };
-                let delta = entry.bytes() as i64;
+                let inserted = (entry.bytes() as i64, entry.value.batch());
                 leaf.insert(i, Arc::new(entry));
-                delta
+                inserted
             }
         },
         Node::Inner(inner) => {
             let i = inner.route(key);
             let child = inner.child_mut(i);
-            let delta = insert(&mut child.node, key, new_key, value, right);
+            let (delta, batch) = insert(&mut child.node, key, new_key, value, right);
             child.bytes = child.bytes.wrapping_add_signed(delta);
+            child.batch_max = child.batch_max.max(batch);
 
             // If the child was split, add its right half as a new child.
             if let Some(right) = right.take() {
                 child.bytes -= right.child.bytes;
                 inner.insert(i, right);
             }
-            delta
+            (delta, batch)
         }
     };
 
     if node.len() > FANOUT {
         *right = Some(node.split());
     }
-    delta
+    inserted
 }
 
 /// Removes `key` from the subtree at `node` and returns the number of bytes removed.
@@ -426,6 +460,47 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     let left = inner.child_mut(i);
     Arc::make_mut(&mut left.node).append(right.separator, &right.child.node);
     left.bytes += right.child.bytes;
+    left.batch_max = left.batch_max.max(right.child.batch_max);
+}
+
+/// Implements [`Tree::first_after_batch`] for the subtree at `node`.
+fn first_after_batch<'a, V: Value>(
+    node: &'a Node<V>,
+    range: &KeyRange,
+    number: u64,
+    direction: Direction,
+    leaves: &mut usize,
+) -> Option<&'a Bytes> {
+    match node {
+        Node::Leaf(leaf) => {
+            *leaves += 1;
+            let index = |key: &[u8]| leaf.find(key).unwrap_or_else(|index| index);
+            let end = if range.end.is_empty() { node.len() } else { index(&range.end) };
+            let entries = leaf.items().get(index(&range.start)..end)?;
+            find_map(entries, direction, |it| (it.value.batch() > number).then_some(&it.key))
+        }
+        Node::Inner(inner) => {
+            let last = if range.end.is_empty() { node.len() - 1 } else { inner.route(&range.end) };
+            let children = inner.children().get(inner.route(&range.start)..=last)?;
+            find_map(children, direction, |child| {
+                if child.batch_max <= number {
+                    return None;
+                }
+                first_after_batch(&child.node, range, number, direction, leaves)
+            })
+        }
+    }
+}
+
+fn find_map<'a, T, R>(
+    items: &'a [T],
+    direction: Direction,
+    find: impl FnMut(&'a T) -> Option<R>,
+) -> Option<R> {
+    match direction {
+        Direction::Forward => items.iter().find_map(find),
+        Direction::Backward => items.iter().rev().find_map(find),
+    }
 }
 
 /// Returns the position of the first entry at or after `key` in the subtree at `node`. An entry
@@ -587,6 +662,51 @@ mod tests {
                 }
                 assert!(tree.at_byte(offset).is_none());
             }
+        }
+    }
+
+    impl Value for u64 {
+        fn len(&self) -> usize {
+            size_of::<u64>()
+        }
+
+        fn batch(&self) -> u64 {
+            *self
+        }
+    }
+
+    #[test]
+    fn search_for_later_batches_matches_model_and_skips_old_leaves() {
+        let mut rng = Rng::new(1);
+        let mut tree = Tree::<u64>::default();
+        let mut model = BTreeMap::new();
+        let random_key = |rng: &mut Rng| Bytes::from(format!("{:04}", rng.range(0..3000)));
+
+        // The tree grows to three levels, and shrinks again.
+        for batch in 1..16_000 {
+            let key = random_key(&mut rng);
+            if rng.chance(if batch < 6000 { 0.9 } else { 0.05 }) {
+                tree.insert(&key, batch);
+                model.insert(key, batch);
+            } else {
+                tree.remove(&key);
+                model.remove(&key);
+            }
+            if batch % 10 != 0 {
+                continue;
+            }
+
+            let mut bound = || if rng.chance(0.2) { Bytes::new() } else { random_key(&mut rng) };
+            let range = KeyRange::new(bound(), bound());
+            let later = rng.range(0..batch.min(100));
+            let is_match = |(key, at): &(&Bytes, &u64)| range.contains(key) && **at > batch - later;
+            let expected = || model.iter().filter(is_match).map(|(key, _)| key);
+
+            let mut leaves = 0;
+            let mut find = |way| tree.first_after_batch(&range, batch - later, way, &mut leaves);
+            assert_eq!(find(Direction::Forward), expected().next());
+            assert_eq!(find(Direction::Backward), expected().next_back());
+            assert!(leaves as u64 <= 2 + 4 * later, "{leaves} leaves for {later} batches");
         }
     }
 

@@ -11,6 +11,8 @@
 //! being drained, writes go to a second layer on top of the first. Each drain is one atomic batch,
 //! so a crash preserves a prefix of all writes, as the engine contract requires.
 //!
+//! Iterators remember long runs of tombstones and expired values, and jump over them (`gaps.rs`).
+//!
 //! The buffer is also flushed to SSTs when writes stop, to release its memory, and soon after a
 //! deletion, so that compactions can reclaim the space.
 
@@ -18,10 +20,10 @@ mod backing;
 mod change;
 mod deleted;
 mod drain;
+pub(crate) mod gaps;
 mod layer;
 mod lock_iter;
 mod throttle;
-mod window;
 
 use std::{
     borrow::Cow,
@@ -29,7 +31,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard,
+        Arc, Condvar, Mutex, MutexGuard, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     thread::JoinHandle,
@@ -43,13 +45,14 @@ use self::{
     backing::{BackingSnapshot, LockKeys},
     change::{Change, LOCK_CF},
     drain::{Frozen, unless_disk_full},
+    gaps::{Gaps, SharedGaps, ViewGaps},
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
+    Caching, ColumnFamily, Engine, Error, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
     SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, WriteRate,
     arena::Arena, batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache,
-    tree::Tree,
+    tree::Tree, visible::Visible,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -138,6 +141,8 @@ struct Writer {
     /// Locks and metadata are soon replaced, so they must not share chunks with user data.
     arenas: PerCf<Arena>,
     draining: Option<Frozen>,
+    /// The gaps that hold for the current contents of the backing engine.
+    gaps: SharedGaps,
     /// The time of the next drain, if the last one has found the disk full.
     retry_at: Option<Duration>,
     /// Whether callers wait while the disk is full.
@@ -168,7 +173,8 @@ impl Writer {
     fn copy(&self) -> Writer {
         let newest = self.newest.clone();
         let draining = self.draining.clone();
-        Writer { newest, draining, arenas: Default::default(), ..*self }
+        let gaps = self.gaps.clone();
+        Writer { newest, draining, gaps, arenas: Default::default(), ..*self }
     }
 
     /// Returns true if the unflushed writes are worth a flush before the buffer is full.
@@ -191,8 +197,37 @@ impl Writer {
 /// A snapshot of the write buffer and its backing engine.
 struct View {
     layer: Layer,
+    /// The base of `layer`, if that is still being drained.
+    frozen: Option<Arc<Layer>>,
     number: u64,
     rows: Arc<RowCache>,
+    gaps: ViewGaps,
+    this: Weak<View>,
+}
+
+impl View {
+    fn new(writer: &Writer, rows: &Arc<RowCache>) -> Arc<View> {
+        Arc::new_cyclic(|this| View {
+            layer: writer.newest.clone(),
+            frozen: writer.draining.as_ref().map(|frozen| Arc::clone(&frozen.layer)),
+            number: writer.number,
+            rows: Arc::clone(rows),
+            gaps: writer.gaps.view(),
+            this: this.clone(),
+        })
+    }
+
+    /// Returns an iterator that uses the gaps. `visible` is a constructor of [`Visible`].
+    fn open(
+        &self,
+        cf: ColumnFamily,
+        range: &KeyRange,
+        visible: fn(Box<dyn Iter>) -> Visible,
+    ) -> Result<Box<dyn Iter>> {
+        let this = self.this.upgrade().expect("a borrowed view should be alive");
+        let entries = self.layer.entries(cf, range, Caching::Fill)?;
+        Ok(Box::new(visible(entries).with_gaps(Gaps::new(this, cf, range))))
+    }
 }
 
 impl WriteBuffer {
@@ -209,12 +244,12 @@ impl WriteBuffer {
         let lock_keys = Mutex::new(backing.lock_keys());
         let newest = Layer::on(backing);
         let rows = Arc::new(RowCache::new(row_cache_bytes).lending_to(engine.block_cache_loan()));
-        let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
 
         let writer = Writer {
             newest,
             arenas: Default::default(),
             draining: None,
+            gaps: SharedGaps::default(),
             retry_at: None,
             waits_for_space: env.has_threads,
             idle_check: None,
@@ -229,6 +264,7 @@ impl WriteBuffer {
             stalls: Stalls::default(),
             is_closed: false,
         };
+        let view = View::new(&writer, &rows);
         let core = Arc::new(Core {
             env,
             engine,
@@ -239,7 +275,7 @@ impl WriteBuffer {
             shared: Arc::new(Shared { writer: Mutex::new(writer), condvar: Condvar::new() }),
             lock_keys,
             writing_through: Mutex::default(),
-            published: ArcSwapOption::from_pointee(view),
+            published: ArcSwapOption::new(Some(view)),
             writer_copy: ArcSwapOption::empty(),
             last_written: AtomicU64::new(0),
             last_durable: AtomicU64::new(0),
@@ -412,10 +448,10 @@ impl Core {
             let changes = &mut writer.newest.changes[cf];
             if cf == LOCK_CF {
                 let in_base = value.is_none() || in_base_flags.next().unwrap_or(true);
-                change::write_lock(changes, key, value, in_base, arena);
+                change::write_lock(changes, key, value, number, in_base, arena);
             } else {
                 self.rows.write(cf, key, number, value.as_deref());
-                let change = value.map_or(Change::Removed, Change::Put);
+                let change = value.map_or(Change::Removed, |value| Change::Put(value, number));
                 changes.insert_with(key, || arena.owned(key), |_| change);
             }
         }
@@ -544,6 +580,7 @@ impl Core {
         let mut writer = self.writer();
         writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
         if !changed.is_empty() {
+            writer.gaps = writer.gaps.without(changed);
             writer.generation += 1;
             writer.number += 1;
             for (_, range) in changed.iter().filter(|(cf, _)| holds_values(*cf)) {
@@ -557,9 +594,7 @@ impl Core {
 
     /// Takes a snapshot of all writes so far, publishes it to readers and returns it.
     fn publish(&self, writer: &Writer) -> Arc<View> {
-        let layer = writer.newest.clone();
-        let number = writer.number;
-        let view = Arc::new(View { layer, number, rows: self.rows.clone() });
+        let view = View::new(writer, &self.rows);
         self.published.store(Some(view.clone()));
         view
     }
@@ -809,13 +844,14 @@ impl Snapshot for View {
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.iter(cf, range)
+        self.open(cf, range, Visible::new)
     }
 
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.iter_bounded(cf, range)
+        self.open(cf, range, Visible::bounded)
     }
 
+    /// A one-off scan uses no gaps, so that it does not evict those of requests.
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.layer.scan(cf, range)
     }

@@ -10,8 +10,8 @@ use super::{
     table::{Entry, ScanOptions},
 };
 use crate::{
-    ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor, is_before,
-    pacer::Class,
+    Caching, ColumnFamily, Direction, Iter, Result, Snapshot, Visitor, is_before, pacer::Class,
+    visible::Visible,
 };
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
@@ -27,21 +27,13 @@ pub(super) struct LsmSnapshot {
     sequence: u64,
     /// Iterators skip the entries with a lower sequence number.
     since: u64,
-    class: Class,
 }
 
 impl LsmSnapshot {
     pub(super) fn new(core: Arc<Core>) -> LsmSnapshot {
         // The number is read before the version, so that no commit can fall between the two.
         let sequence = core.files.uncommitted_sequence();
-        LsmSnapshot { version: core.version(), core, sequence, since: 0, class: Class::Request }
-    }
-
-    fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
-        self.core.poison.check()?;
-        let snapshot = self.clone();
-        let range = range.clone();
-        Ok(Box::new(LsmIter { snapshot, cf, range, skip_max, merge: None }))
+        LsmSnapshot { version: core.version(), core, sequence, since: 0 }
     }
 }
 
@@ -72,15 +64,30 @@ impl Snapshot for LsmSnapshot {
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.open(cf, range, usize::MAX)
+        Ok(Box::new(Visible::new(self.entries(cf, range, Caching::Fill)?)))
     }
 
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.open(cf, range, TOMBSTONES_MAX)
+        Ok(Box::new(Visible::bounded(self.entries(cf, range, Caching::Fill)?)))
     }
 
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        LsmSnapshot { class: Class::Background, ..self.clone() }.iter(cf, range)
+        Ok(Box::new(Visible::new(self.entries(cf, range, Caching::Bypass)?)))
+    }
+
+    fn entries(
+        &self,
+        cf: ColumnFamily,
+        range: &KeyRange,
+        caching: Caching,
+    ) -> Result<Box<dyn Iter>> {
+        self.core.poison.check()?;
+        let class = match caching {
+            Caching::Fill => Class::Request,
+            Caching::Bypass => Class::Background,
+        };
+        let snapshot = self.clone();
+        Ok(Box::new(LsmIter { snapshot, cf, range: range.clone(), class, merge: None }))
     }
 }
 
@@ -90,54 +97,42 @@ impl fmt::Debug for LsmSnapshot {
     }
 }
 
-/// An iterator over the live pairs of a column family. A seek or a change of direction opens a new
-/// [`Merge`].
+/// An iterator over the values and tombstones of a column family. A seek or a change of direction
+/// opens a new [`Merge`].
 struct LsmIter {
     snapshot: LsmSnapshot,
     cf: ColumnFamily,
     range: KeyRange,
-    /// The maximum number of tombstones that one move may skip.
-    skip_max: usize,
-    /// The cursor, positioned at a live pair. `None` if the iterator is invalid.
+    class: Class,
+    /// The cursor, positioned at an entry. `None` if the iterator is invalid.
     merge: Option<Merge>,
 }
 
 impl LsmIter {
-    /// Moves to the first live pair in `direction` that is in both `range` and the iterator's range.
+    /// Moves to the first entry in `direction` that is in both `range` and the iterator's range.
     fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
         self.merge = None;
-        let LsmSnapshot { version, core, since, class, .. } = &self.snapshot;
-        let options = ScanOptions { direction, class: *class, since: *since };
+        let LsmSnapshot { version, core, since, .. } = &self.snapshot;
+        let options = ScanOptions { direction, class: self.class, since: *since };
         let runs = version[self.cf as usize].all();
         let range = self.range.intersect(range);
         self.merge = Some(core.checked(|| Merge::new(runs, &range, options))?);
-        self.skip_tombstones()
+        Ok(self.check_end())
     }
 
     fn step(&mut self) -> Result<bool> {
-        self.advance()?;
-        self.skip_tombstones()
-    }
-
-    fn advance(&mut self) -> Result<()> {
-        let Some(merge) = &mut self.merge else { return Ok(()) };
+        let Some(merge) = &mut self.merge else { return Ok(false) };
         let advanced = self.snapshot.core.checked(|| merge.advance().map(drop));
-        advanced.inspect_err(|_| self.merge = None)
+        advanced.inspect_err(|_| self.merge = None)?;
+        Ok(self.check_end())
     }
 
-    fn skip_tombstones(&mut self) -> Result<bool> {
-        for _ in 0..=self.skip_max {
-            match self.merge.as_ref().and_then(Merge::entry) {
-                Some(entry) if entry.is_tombstone() => self.advance()?,
-                Some(_) => return Ok(true),
-                None => {
-                    self.merge = None;
-                    return Ok(false);
-                }
-            }
+    /// Invalidates the iterator if the cursor has ended. Returns whether it is still valid.
+    fn check_end(&mut self) -> bool {
+        if self.merge.as_ref().and_then(Merge::entry).is_none() {
+            self.merge = None;
         }
-        self.merge = None;
-        Err(Error::Interrupted)
+        self.valid()
     }
 
     fn direction(&self) -> Option<Direction> {
@@ -194,7 +189,11 @@ impl Iter for LsmIter {
     }
 
     fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
-        while self.valid() && is_before(self.key(), end) && visitor(self.key(), self.value()) {
+        while self.valid()
+            && !self.is_tombstone()
+            && is_before(self.key(), end)
+            && visitor(self.key(), self.value())
+        {
             let merge = self.merge.as_mut().expect("iterator must be valid");
             let visited = self.snapshot.core.checked(|| merge.visit_following(end, visitor));
             visited.inspect_err(|_| self.merge = None)?;
@@ -205,6 +204,10 @@ impl Iter for LsmIter {
 
     fn valid(&self) -> bool {
         self.merge.is_some()
+    }
+
+    fn is_tombstone(&self) -> bool {
+        self.entry().is_tombstone()
     }
 
     fn key(&self) -> &[u8] {

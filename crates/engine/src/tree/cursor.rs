@@ -1,6 +1,6 @@
 //! A bidirectional cursor over a key range of an immutable tree.
 
-use types::{Bytes, KeyRange};
+use types::KeyRange;
 
 use super::{Entry, Position, Tree, Value};
 
@@ -58,19 +58,6 @@ impl<V: Value> Cursor<V> {
     /// Moves to the previous entry. An invalid cursor stays invalid.
     pub(crate) fn prev(&mut self) {
         self.move_to(self.position.as_ref().and_then(|position| position.prev(&self.tree)));
-    }
-
-    /// Returns the key of the entry that is `entries - 1` steps ahead of the cursor, without moving
-    /// the cursor. `step` determines the direction. If the tree ends sooner, returns the last key
-    /// in that direction. The key may be outside the cursor's range.
-    pub(crate) fn peek_ahead(
-        &self,
-        entries: usize,
-        step: fn(&Position<V>, &Tree<V>) -> Option<Position<V>>,
-    ) -> Option<Bytes> {
-        let steps =
-            std::iter::successors(self.position.clone(), |position| step(position, &self.tree));
-        steps.take(entries).last().map(|position| position.entry().key.clone())
     }
 
     /// Invalidates the cursor.

@@ -21,6 +21,9 @@ pub(crate) struct Inner<V> {
 pub(crate) struct Child<V> {
     /// The total size of the keys and values in the subtree.
     pub(super) bytes: u64,
+    /// An upper bound for the batch numbers of the subtree's values. It never decreases, because a
+    /// removal would have to read all other entries of the leaf.
+    pub(super) batch_max: u64,
     pub(super) node: Arc<Node<V>>,
 }
 

@@ -19,7 +19,7 @@ use super::{
     lock_iter::LockIter,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Result, Snapshot,
+    Caching, ColumnFamily, Engine, Error, Iter, Result, Snapshot,
     tree::{Cursor, Entry, Tree},
 };
 
@@ -155,21 +155,21 @@ impl Snapshot for BackingSnapshot {
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        match self.lock_iter(cf, range) {
-            Some(iter) => Ok(iter),
-            None => self.snapshot.iter(cf, range),
-        }
+        self.snapshot.iter(cf, range)
     }
 
-    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        match self.lock_iter(cf, range) {
-            Some(iter) => Ok(iter),
-            None => self.snapshot.iter_bounded(cf, range),
+    fn entries(
+        &self,
+        cf: ColumnFamily,
+        range: &KeyRange,
+        caching: Caching,
+    ) -> Result<Box<dyn Iter>> {
+        if caching == Caching::Fill
+            && let Some(iter) = self.lock_iter(cf, range)
+        {
+            return Ok(iter);
         }
-    }
-
-    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.snapshot.scan(cf, range)
+        self.snapshot.entries(cf, range, caching)
     }
 }
 
@@ -193,7 +193,7 @@ mod tests {
         for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
             let mut changes = Tree::default();
             for i in 0..count {
-                changes.insert(&key(10 * i + round), Change::Put(Bytes::from("lock")));
+                changes.insert(&key(10 * i + round), Change::Put(Bytes::from("lock"), 1));
                 if round > 0 {
                     changes.insert(&key(10 * i + round - 1), Change::Removed);
                 }

@@ -1,11 +1,10 @@
-//! Buffered range deletions, and a snapshot that hides the deleted ranges.
+//! Buffered range deletions, and an iterator that hides the deleted ranges.
 
 use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-use super::window::Open;
-use crate::{ColumnFamily, Iter, PerCf, Result, Snapshot};
+use crate::{Caching, ColumnFamily, Iter, PerCf, Result, Snapshot};
 
 /// The deleted key ranges of each column family, sorted and disjoint. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
@@ -43,40 +42,23 @@ impl DeletedRanges {
         let after = ranges.partition_point(|range| &range.start[..] <= key);
         ranges[..after].last().filter(|range| range.contains(key))
     }
-}
 
-/// A view of `base` without the keys in the deleted ranges.
-#[derive(Debug)]
-pub(super) struct Masked {
-    pub(super) base: Arc<dyn Snapshot>,
-    pub(super) deleted: DeletedRanges,
-}
-
-impl Masked {
-    fn open(&self, open: Open, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        let parts = self.deleted.remainder(cf, range);
-        if let [only] = &parts[..] {
-            return open(&*self.base, cf, only);
+    /// Returns the entries of `base` in `range`, without the deleted ranges.
+    pub(super) fn entries(
+        &self,
+        base: &Arc<dyn Snapshot>,
+        cf: ColumnFamily,
+        range: &KeyRange,
+        caching: Caching,
+    ) -> Result<Box<dyn Iter>> {
+        if self.of(cf).is_empty() {
+            return base.entries(cf, range, caching);
         }
-        Ok(Box::new(MaskedIter { base: self.base.clone(), open, cf, parts, current: None }))
-    }
-}
-
-impl Snapshot for Masked {
-    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        if self.deleted.find(cf, key).is_some() { Ok(None) } else { self.base.get(cf, key) }
-    }
-
-    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.open(|base, cf, range| base.iter(cf, range), cf, range)
-    }
-
-    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.open(|base, cf, range| base.iter_bounded(cf, range), cf, range)
-    }
-
-    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.open(|base, cf, range| base.scan(cf, range), cf, range)
+        let parts = self.remainder(cf, range);
+        if let [only] = &parts[..] {
+            return base.entries(cf, only, caching);
+        }
+        Ok(Box::new(MaskedIter { base: Arc::clone(base), caching, cf, parts, current: None }))
     }
 }
 
@@ -84,7 +66,7 @@ impl Snapshot for Masked {
 /// which may be corrupt.
 struct MaskedIter {
     base: Arc<dyn Snapshot>,
-    open: Open,
+    caching: Caching,
     cf: ColumnFamily,
     parts: Vec<KeyRange>,
     /// The position of the current part, and its valid iterator.
@@ -102,7 +84,7 @@ impl MaskedIter {
         for position in positions {
             let mut iter = match previous.take() {
                 Some((open, iter)) if open == position => iter,
-                _ => (self.open)(&*self.base, self.cf, &self.parts[position])?,
+                _ => self.base.entries(self.cf, &self.parts[position], self.caching)?,
             };
             if seek(&mut *iter)? {
                 self.current = Some((position, iter));
@@ -161,6 +143,10 @@ impl Iter for MaskedIter {
 
     fn valid(&self) -> bool {
         self.current.is_some()
+    }
+
+    fn is_tombstone(&self) -> bool {
+        self.current().is_tombstone()
     }
 
     fn key(&self) -> &[u8] {

@@ -211,12 +211,16 @@ impl Core {
         }
         *lock_keys = lock_keys.with_changes(&layer.deleted, &layer.changes[LOCK_CF]);
         let progress = self.engine.progress();
+        // The drain lock keeps the gaps from being replaced in the meantime.
+        let gaps = self.writer().gaps.clone();
+        let gaps = gaps.after_drain(&layer);
 
         // Replace the frozen layer with a snapshot of the backing engine, which now contains it.
         let mut writer = self.writer();
         let has_recovered = result.is_ok() && writer.retry_at.take().is_some();
         let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
+            writer.gaps = gaps;
             writer.draining = None;
             if progress.written <= progress.durable {
                 self.last_durable.fetch_max(number, Ordering::Release);
@@ -306,7 +310,7 @@ pub(super) fn batch_of(layer: &Layer) -> WriteBatch {
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
             match change {
-                Change::New(value) | Change::Put(value) => {
+                Change::New(value, _) | Change::Put(value, _) => {
                     batch.put(cf, key.clone(), value.clone())
                 }
                 Change::Removed => batch.delete(cf, key.clone()),
