@@ -257,7 +257,7 @@ impl Reader<'_> {
             return Ok(page);
         }
 
-        let mut iter = self.snapshot.iter(cf.into(), &range)?;
+        let mut iter = self.iter(cf, &range)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
             if let Some((pair, expire_at_ms)) = self.pair_with_expiry(&*iter, cf, false)? {
@@ -414,6 +414,16 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Returns an iterator over the raw pairs in `range`. It may return expired pairs, but it jumps
+    /// over the long runs of them that earlier scans have found.
+    fn iter(&self, cf: Cf, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        let mut iter = self.snapshot.iter(cf.into(), range)?;
+        if let Some(expiry) = value::expiry(self.checks.layout.api(), self.now_ms) {
+            iter.may_skip_expired(expiry);
+        }
+        Ok(iter)
+    }
+
     /// Calls `visit` for each unexpired pair in `range`, up to the limit or until it breaks.
     fn for_each_pair(
         &self,
@@ -426,7 +436,7 @@ impl Reader<'_> {
         }
 
         let mut remaining = options.limit;
-        let mut iter = self.snapshot.iter(options.cf.into(), range)?;
+        let mut iter = self.iter(options.cf, range)?;
         let mut valid = if options.reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
         while valid {
             if let Some(pair) = self.pair(&*iter, options)? {

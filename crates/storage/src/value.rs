@@ -73,6 +73,14 @@ pub(crate) fn decode(api: ApiMode, stored: &[u8]) -> Result<Parts, DecodeError> 
     }
 }
 
+/// Returns how the engine recognizes the values that have expired at `now_ms`, if values can expire.
+/// A corrupt value never expires, so that a scan still reports it.
+pub(crate) fn expiry(api: ApiMode, now_ms: u64) -> Option<engine::Expiry> {
+    // Both API modes with TTLs have the same trailer.
+    let of = |stored: &[u8]| decode(ApiMode::V1Ttl, stored).ok()?.expire_at_ms;
+    api.has_ttl().then_some(engine::Expiry { now: now_ms, of })
+}
+
 /// Returns the user value from a stored value, or `None` if it has expired at `now_ms`.
 pub(crate) fn decode_unexpired(
     api: ApiMode,

@@ -1,14 +1,15 @@
-//! Tests that MVCC GC and the TTL sweep of a store skip unchanged data, also after a restart.
+//! Tests that MVCC GC and the TTL sweep of a store skip unchanged data, also after a restart, and that
+//! raw scans skip expired keys.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use engine::{Engine, ManualEngine};
+use engine::{Engine, ManualEngine, Meter};
 use raftstore::store::DiskSpace;
 use runtime::{
     Rng,
     sim::{SimClock, SimFs},
 };
-use storage::{GcPass, StorageOptions};
+use storage::{GcPass, KvPair, RawScan, StorageOptions};
 use txn::commands::{Mutation, Prewrite};
 use types::{ApiMode, TimeStamp};
 
@@ -126,4 +127,32 @@ fn gc_and_range_destruction_work_on_an_almost_full_disk() {
 
     store.storage.unsafe_destroy_range(bytes("x\0\0\0a"), bytes("x\0\0\0z")).wait().unwrap();
     assert!(store.storage.stopped().is_none());
+}
+
+#[test]
+fn raw_scan_does_not_step_over_expired_keys_again() {
+    for (api, reverse) in [(ApiMode::V1Ttl, false), (ApiMode::V2, false), (ApiMode::V1Ttl, true)] {
+        let store = Store::with(api, open_engine(&SimFs::new()), StorageOptions::default());
+        let key = |number: u32| bytes(&format!("r\0\0\0{number:04}"));
+        let ctx = store.context(&key(0));
+        let put = |numbers: std::ops::Range<u32>, ttl_s| {
+            let pairs = numbers.map(|number| KvPair { key: key(number), value: bytes("v") });
+            store.storage.raw_batch_put(&ctx, "", pairs.collect(), &[ttl_s]).wait().unwrap();
+        };
+        let first = |steps| {
+            let view = store.release_and_wait(store.storage.view_by_index(&ctx)).unwrap();
+            let scan = RawScan { limit: 1, reverse, ..RawScan::default() };
+            let pairs = view.metered(&Meter::bounded(steps, |_| true)).raw_scan(&ctx, &scan);
+            pairs.ok().map(|pairs| pairs[0].key.clone())
+        };
+
+        put(0..1000, 10);
+        put(500..501, 0);
+        store.clock.advance(Duration::from_secs(10));
+        assert_eq!([first(50), first(1000), first(50)], [None, Some(key(500)), Some(key(500))]);
+
+        let renewed = if reverse { 700 } else { 300 };
+        put(renewed..renewed + 1, 10);
+        assert_eq!(first(50), Some(key(renewed)));
+    }
 }
