@@ -8,6 +8,7 @@
 mod cluster;
 mod disturbance;
 mod etcd;
+mod passthrough;
 mod pd;
 mod stages;
 

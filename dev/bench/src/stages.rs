@@ -1,6 +1,7 @@
 //! The stages. Each one starts the processes that it needs, all on one disk, and returns the figures
 //! of one table in the manual.
 
+mod ageing;
 mod backup;
 mod changes;
 mod costs;
@@ -70,6 +71,9 @@ pub(crate) enum Stage {
     Watchers,
     /// Write amplification and disk usage while one store loads, overwrites and deletes 3 GB.
     Storage,
+    /// CPU time per operation after a history of overwrites, rollbacks, deletions and expiry,
+    /// relative to fresh data.
+    Ageing,
 }
 
 /// The options that all stages share.
@@ -100,6 +104,7 @@ impl Stage {
             Stage::Changes => changes::run(setup).await,
             Stage::Watchers => watchers::run(setup).await,
             Stage::Storage => storage::run(setup).await,
+            Stage::Ageing => ageing::run(setup).await,
         }
     }
 }

@@ -6,7 +6,6 @@
 //! usage is not mistaken for load on the store.
 
 mod kinds;
-mod passthrough;
 
 use std::{
     collections::{BTreeMap, VecDeque},

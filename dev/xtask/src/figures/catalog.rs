@@ -158,9 +158,9 @@ pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
     ];
     benchmarks.extend(failovers(scale));
     for &(name, tool, rows) in STAGES {
-        let arguments = format!("{}{}", scale.rounds(), scale.pick("", " --scale-down 1000"));
-        benchmarks.push(Benchmark { name, tool, arguments, figures: list(rows) });
+        benchmarks.push(Benchmark { name, tool, arguments: scale.stage(), figures: list(rows) });
     }
+    benchmarks.push(ageing(scale));
     benchmarks
 }
 
@@ -281,6 +281,27 @@ fn python(scale: Scale) -> Benchmark {
     Benchmark { name: "python", tool: Tool::Python, arguments, figures: grid(&rows, &columns) }
 }
 
+fn ageing(scale: Scale) -> Benchmark {
+    let rows = [
+        ("Gets", "get"),
+        ("Gets of a hot key", "get_hot"),
+        ("Scans of 100 keys", "scan"),
+        ("Counts of 1,000 keys", "count"),
+        ("Listings among deleted keys", "list_deleted"),
+        ("Listings among expired keys", "list_expired"),
+        ("Queue", "queue"),
+        ("Queue with random IDs", "random_queue"),
+        ("Inserts", "insert"),
+        ("Inserts of an existing key", "failed_insert"),
+        ("Puts", "put"),
+        ("Transactions of 1 key", "update_1"),
+        ("Transactions of 10 keys", "update_10"),
+    ];
+    let columns = [("Raw keys", ".raw", RATIO), ("Transactional keys", ".txn", RATIO)];
+    let figures = grid(&rows, &columns);
+    Benchmark { name: "ageing", tool: Tool::Stage, arguments: scale.stage(), figures }
+}
+
 fn failovers(scale: Scale) -> [Benchmark; 2] {
     let failover = |name, arguments, row| {
         let columns = [("p50", "_p50_ms", OUTAGE), ("p99", "_p99_ms", OUTAGE)];
@@ -320,6 +341,11 @@ impl Scale {
     /// Returns the options of a comparison. Rounds of one second differ by up to 40%.
     fn rounds(self) -> &'static str {
         self.pick("--rounds 5 --seconds 3", "--rounds 1 --seconds 0.5")
+    }
+
+    /// Returns the options of a stage of `release-bench`.
+    fn stage(self) -> String {
+        format!("{}{}", self.rounds(), self.pick("", " --scale-down 1000"))
     }
 }
 

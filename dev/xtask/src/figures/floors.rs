@@ -24,6 +24,7 @@ const OUTAGE: &str = "50%, because the randomized election timeout dominates an 
 const STEADY: &str =
     "The requirement for writes at the disk's limit, which the sizing page relies on.";
 const GROWTH: &str = "Each doubling must give 1.7 times the reads, and 1.6 times the writes.";
+const AGE: &str = "The requirement that a history adds at most half to the cost of an operation.";
 const CONTROL: &str = "The figure shows the drift of a cluster that does not grow.";
 const PEER: &str = "The figure measures another product.";
 const SURGE: &str = "Successive runs differ severalfold, so meeting a floor would be luck.";
@@ -34,6 +35,34 @@ type Entry = (&'static str, Floor, &'static str);
 /// The floors of each benchmark.
 #[rustfmt::skip]
 pub(super) const FLOORS: &[(&str, &[Entry])] = &[
+    ("ageing", &[
+        ("Counts of 1,000 keys: Raw keys", AtMost(1.5), AGE),
+        ("Counts of 1,000 keys: Transactional keys", AtMost(1.5), AGE),
+        ("Gets of a hot key: Raw keys", AtMost(1.5), AGE),
+        ("Gets of a hot key: Transactional keys", AtMost(1.5), AGE),
+        ("Gets: Raw keys", AtMost(1.5), AGE),
+        ("Gets: Transactional keys", AtMost(1.5), AGE),
+        ("Inserts of an existing key: Raw keys", AtMost(1.5), AGE),
+        ("Inserts of an existing key: Transactional keys", AtMost(1.5), AGE),
+        ("Inserts: Raw keys", AtMost(1.5), AGE),
+        ("Inserts: Transactional keys", AtMost(1.5), AGE),
+        ("Listings among deleted keys: Raw keys", AtMost(1.5), AGE),
+        ("Listings among deleted keys: Transactional keys", AtMost(1.5), AGE),
+        ("Listings among expired keys: Raw keys", AtMost(1.5), AGE),
+        ("Listings among expired keys: Transactional keys", AtMost(1.5), AGE),
+        ("Puts: Raw keys", AtMost(1.5), AGE),
+        ("Puts: Transactional keys", AtMost(1.5), AGE),
+        ("Queue with random IDs: Raw keys", AtMost(1.5), AGE),
+        ("Queue with random IDs: Transactional keys", AtMost(1.5), AGE),
+        ("Queue: Raw keys", AtMost(1.5), AGE),
+        ("Queue: Transactional keys", AtMost(1.5), AGE),
+        ("Scans of 100 keys: Raw keys", AtMost(1.5), AGE),
+        ("Scans of 100 keys: Transactional keys", AtMost(1.5), AGE),
+        ("Transactions of 1 key: Raw keys", AtMost(1.5), AGE),
+        ("Transactions of 1 key: Transactional keys", AtMost(1.5), AGE),
+        ("Transactions of 10 keys: Raw keys", AtMost(1.5), AGE),
+        ("Transactions of 10 keys: Transactional keys", AtMost(1.5), AGE),
+    ]),
     ("backup", &[
         ("Backup throughput", AtLeast(35.0), SPEED),
         ("Put p99 latency during a backup, relative to none", AtMost(15.0),

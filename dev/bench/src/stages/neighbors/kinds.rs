@@ -12,7 +12,7 @@ use client::{Client, KeyLayout, dial::Dialer};
 use proto::{coprocessor, kvrpcpb, tipb};
 use types::limits::{self, VALUE_BYTES_MAX};
 
-use super::passthrough::{Expected, Passthrough, RpcSpec};
+use crate::passthrough::{Expected, Passthrough, RpcSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,4 +1,5 @@
-//! Sends TiKV requests unmodified. The client would divide a maximum-size request into smaller ones.
+//! Sends TiKV requests unmodified. The client would divide a maximum-size request into smaller ones,
+//! and avoids rollbacks.
 
 use bench::{
     OpError,
@@ -35,7 +36,7 @@ struct CoprocessorErrors {
 
 /// The condition under which a response counts as successful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expected {
+pub(crate) enum Expected {
     /// The response contains no error.
     NoError,
     /// The encoded response is at least this many bytes long.
@@ -46,19 +47,19 @@ pub(super) enum Expected {
 
 /// A gRPC method and the response expected from it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RpcSpec {
+pub(crate) struct RpcSpec {
     /// The method path, as `/package.Service/Method`.
-    pub(super) path: &'static str,
-    pub(super) expected: Expected,
+    pub(crate) path: &'static str,
+    pub(crate) expected: Expected,
 }
 
 /// A connection to the only store of a cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Passthrough {
+pub(crate) struct Passthrough {
     /// The client that locates regions.
-    pub(super) client: Client,
-    pub(super) layout: KeyLayout,
-    pub(super) channel: Channel,
+    pub(crate) client: Client,
+    pub(crate) layout: KeyLayout,
+    pub(crate) channel: Channel,
 }
 
 impl Passthrough {
@@ -67,7 +68,7 @@ impl Passthrough {
     /// # Errors
     /// Returns an error if the RPC fails, the store rejects the request, or the retries are
     /// exhausted.
-    pub(super) async fn call<Q: Message>(
+    pub(crate) async fn call<Q: Message>(
         &self,
         rpc: RpcSpec,
         key: &Bytes,
