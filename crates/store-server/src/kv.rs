@@ -250,7 +250,9 @@ impl KvService {
                 let value = self.charge_memory(value)?;
                 Some(RawGetResponse { value, ..RawGetResponse::default() })
             }
-            Ok(None) => Some(RawGetResponse { not_found: true, ..RawGetResponse::default() }),
+            Ok(None) | Err(Error::KeyTooLarge { .. }) => {
+                Some(RawGetResponse { not_found: true, ..RawGetResponse::default() })
+            }
             Err(Error::LeaseExpired | Error::Region(RegionError::EpochNotMatch { .. })) => None,
             Err(error) if error.is_cache_miss() => None,
             Err(error) => Some(RawGetResponse::failed(&error)),
@@ -267,7 +269,9 @@ impl KvService {
 
         match self.raw_value(request).await {
             Ok(Some(value)) => RawGetResponse { value, ..RawGetResponse::default() },
-            Ok(None) => RawGetResponse { not_found: true, ..RawGetResponse::default() },
+            Ok(None) | Err(Error::KeyTooLarge { .. }) => {
+                RawGetResponse { not_found: true, ..RawGetResponse::default() }
+            }
             Err(error) => RawGetResponse::failed(&error),
         }
     }
@@ -301,9 +305,10 @@ impl KvService {
 
         let context = context(request.context.as_ref());
         let timeout = client_timeout(request.context.as_ref());
-        let steps = GET_STEPS * request.keys.len();
+        let keys = without_oversized(request.keys);
+        let steps = GET_STEPS * keys.len();
         let pairs = self.read(&context, timeout, steps, move |view| {
-            view.raw_batch_get(&context, &request.cf, &request.keys)
+            view.raw_batch_get(&context, &request.cf, &keys)
         });
         match pairs.await {
             Ok(pairs) => RawBatchGetResponse {
@@ -323,19 +328,14 @@ impl KvService {
 
     pub(crate) async fn raw_batch_put(&self, request: RawBatchPutRequest) -> RawBatchPutResponse {
         let context = context(request.context.as_ref());
-        // Older clients send a single TTL for all pairs.
-        let ttls = if request.ttls.is_empty() && request.ttl > 0 {
-            vec![request.ttl]
-        } else {
-            request.ttls
-        };
         let pairs = request
             .pairs
             .into_iter()
             .map(|pair| KvPair { key: pair.key, value: pair.value })
             .collect();
 
-        let put = pin!(self.storage.raw_batch_put(&context, &request.cf, pairs, &ttls));
+        // TiKV ignores the deprecated field `ttl`, so it must not make keys expire here either.
+        let put = pin!(self.storage.raw_batch_put(&context, &request.cf, pairs, &request.ttls));
         write_response(self.await_split_reports(put).await)
     }
 
@@ -444,7 +444,9 @@ impl KvService {
         let get = move |view: &View| view.raw_key_ttl(&context, &request.cf, &request.key);
         match self.read(&context, timeout, GET_STEPS, get).await.map(|(ttl, _)| ttl) {
             Ok(Some(ttl)) => RawGetKeyTtlResponse { ttl, ..RawGetKeyTtlResponse::default() },
-            Ok(None) => RawGetKeyTtlResponse { not_found: true, ..RawGetKeyTtlResponse::default() },
+            Ok(None) | Err(Error::KeyTooLarge { .. }) => {
+                RawGetKeyTtlResponse { not_found: true, ..RawGetKeyTtlResponse::default() }
+            }
             Err(error) => RawGetKeyTtlResponse::failed(&error),
         }
     }
@@ -680,6 +682,13 @@ impl KvService {
 pub(crate) fn client_timeout(context: Option<&kvrpcpb::Context>) -> Option<Duration> {
     let millis = context?.max_execution_duration_ms;
     (millis > 0).then(|| Duration::from_millis(millis))
+}
+
+/// Removes the keys that are too large to be stored. As in TiKV, a read finds no such key, and
+/// does not fail because of it.
+pub(crate) fn without_oversized(mut keys: Vec<Bytes>) -> Vec<Bytes> {
+    keys.retain(|key| key.len() <= types::limits::KEY_BYTES_MAX);
+    keys
 }
 
 /// Converts pairs to protobuf, attaching the memory reservation to the last pair.

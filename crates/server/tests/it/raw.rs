@@ -269,8 +269,8 @@ async fn invalid_requests_get_typed_errors() {
     assert!(error.contains("TK4104"), "{error}");
 
     let long_key = RawGetRequest { key: vec![b'k'; 9000].into(), ..get(&good, "k") };
-    let error = client.raw_get(long_key).await.unwrap().into_inner().error;
-    assert!(error.contains("TK4106"), "{error}");
+    let response = client.raw_get(long_key).await.unwrap().into_inner();
+    assert!(response.not_found && response.error.is_empty(), "{response:?}");
     let long_key = RawPutRequest { key: vec![b'k'; 9000].into(), ..put(&good, "k", "v") };
     let error = client.raw_put(long_key).await.unwrap().into_inner().error;
     assert!(error.contains("TK4106"), "{error}");

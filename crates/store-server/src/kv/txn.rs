@@ -63,6 +63,7 @@ use super::{
         lock_waits::LockWaiter,
         peers::Failure,
     },
+    without_oversized,
 };
 
 /// The result of a transactional read or command. The inner error is a key error, such as a lock.
@@ -97,6 +98,7 @@ impl KvService {
         let found = match self.find_value(&request).await {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => return GetResponse::from_key_error(error),
+            Err(storage::Error::KeyTooLarge { .. }) => None,
             Err(error) => return GetResponse::failed(&error),
         };
 
@@ -169,7 +171,7 @@ impl KvService {
             clear_committed_locks(&mut request.context);
         }
 
-        let keys = Arc::new(request.keys);
+        let keys = Arc::new(without_oversized(request.keys));
         let target = ReadTarget::Keys(&keys);
         let keys_to_read = Arc::clone(&keys);
         let region_id = region_of(request.context.as_ref());
@@ -249,6 +251,12 @@ impl KvService {
             Ok((Err(error), _)) => return ScanResponse::from_key_error(error),
             Err(error) => return ScanResponse::failed(&error),
         };
+
+        // A client can resolve a lock and keep the other pairs, but a conflict fails the scan.
+        let mut errors = page.found.iter().filter_map(|found| found.as_ref().err());
+        if let Some(error) = errors.find(|error| matches!(error, KeyError::WriteConflict { .. })) {
+            return ScanResponse::from_key_error(error.clone());
+        }
 
         let found = page.found.into_iter().map(|found| match found {
             Ok(found) if request.tinykv_needs_commit_ts => versioned_pair(found),
@@ -657,8 +665,10 @@ impl KvService {
             });
 
         form.apply(&mut response.errors);
-        if is_forced && response.errors.iter().any(|error| error.locked.is_some()) {
-            // A ForceLock client expects a per-key result even if the lock wait timed out.
+        let has_waited =
+            response.errors.iter().any(|it| it.locked.is_some() || it.deadlock.is_some());
+        if is_forced && has_waited {
+            // A ForceLock client expects a per-key result even if the lock wait failed.
             let kind = PessimisticLockKeyResultType::LockResultFailed;
             let failed = PessimisticLockKeyResult { r#type: kind.into(), ..Default::default() };
             response.results = vec![failed];

@@ -51,7 +51,7 @@ impl KvService {
             context.set_isolation_level(IsolationLevel::Rc);
         }
 
-        let keys = Arc::new(request.keys);
+        let keys = Arc::new(crate::kv::without_oversized(request.keys));
         let target = ReadTarget::Keys(&keys);
         let keys_to_read = Arc::clone(&keys);
         let read =
