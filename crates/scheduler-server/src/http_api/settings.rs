@@ -26,6 +26,13 @@ use crate::{
 const SCHEDULER_ONLY: [&str; 6] =
     ["gc.life-time", "http.", "node.name", "replication.", "schedule.", "scheduler."];
 
+/// PD's replication switches, which have fixed values here.
+const FIXED_SWITCHES: [(&str, &str); 3] = [
+    ("enable-placement-rules", "true"),
+    ("enable-placement-rules-cache", "false"),
+    ("strictly-match-label", "false"),
+];
+
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> ApiError {
         ApiError::bad_request(error.to_string())
@@ -51,7 +58,9 @@ pub(super) async fn all(
 /// Returns the `schedule` section.
 pub(super) async fn schedule(State(pd): State<PdService>) -> ApiResult {
     let settings = call_core(&pd, |scheduler, _| {
-        let value = placement_to_json(scheduler.schedule_config(), Section::Schedule);
+        let mut value = placement_to_json(scheduler.schedule_config(), Section::Schedule);
+        // PD's Go types decode a switch only from a string.
+        value.entry("enable-joint-consensus").and_modify(|it| *it = it.to_string().into());
         Ok(CoreResponse { value, after: LogPosition::default() })
     });
     Ok(Json(json!(settings.await?)))
@@ -63,6 +72,7 @@ pub(super) async fn replication(State(pd): State<PdService>) -> ApiResult {
         let CoreResponse { value, after } = scheduler.cluster_config()?;
         let mut settings = placement_to_json(scheduler.schedule_config(), Section::Replication);
         settings.insert("max-replicas", json!(value.max_peer_count));
+        settings.extend(FIXED_SWITCHES.map(|(name, fixed)| (name, fixed.into())));
         Ok(CoreResponse { value: settings, after })
     });
     Ok(Json(json!(settings.await?)))
@@ -138,13 +148,17 @@ pub(super) async fn change_log_level(
 }
 
 async fn change(pd: &PdService, settings: &Settings, mut values: Map<String, Value>) -> ApiResult {
-    for name in ["enable-placement-rules", "replication.enable-placement-rules"] {
-        if values.remove(name).is_some_and(|value| value != true && value != "true") {
-            return Err(ApiError::bad_request(
-                "cannot disable placement rules: delete the rules instead",
-            ));
+    // Tools post a whole section back after they have changed one of its values.
+    for (name, fixed) in FIXED_SWITCHES {
+        for name in [name.to_owned(), format!("replication.{name}")] {
+            let Some(value) = values.remove(&name) else { continue };
+            if value != fixed && value != (fixed == "true") {
+                let reason = format!("cannot change {name}: it is always {fixed} in tinykv");
+                return Err(ApiError::bad_request(reason));
+            }
         }
     }
+
     let names: Vec<_> = values.keys().filter_map(|name| setting_name(name).ok()).collect();
     settings.change(&Changes::from_json(values)?).await??;
 

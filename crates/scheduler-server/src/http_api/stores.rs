@@ -87,8 +87,8 @@ pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> A
     Ok(Json(store.await?))
 }
 
-/// Returns the progress of the store `?id=N`, or of all stores with `?action=preparing` or
-/// `?action=removing`. As in PD, the speed is in MiB per second.
+/// Returns the progress of the store `?id=N`, or the average of all stores with `?action=preparing`
+/// or `?action=removing`.
 pub(super) async fn progress(
     State(pd): State<PdService>,
     Query(parameters): Parameters,
@@ -96,7 +96,7 @@ pub(super) async fn progress(
     let find = |name| parameters.iter().find(|it| it.0 == name).map(|it| it.1.as_str());
     let id = find("id").map(parse_id).transpose()?;
     let action = find("action").filter(|_| id.is_none());
-    if id.is_none() && !matches!(action, Some("preparing" | "removing")) {
+    if id.is_none() && action.is_none_or(str::is_empty) {
         return Err(ApiError::bad_request("expected id=N, action=preparing or action=removing"));
     }
 
@@ -111,22 +111,34 @@ pub(super) async fn progress(
             continue;
         }
 
-        let sum = |field: fn(&StoreProgress) -> u64| stores.values().map(field).sum::<u64>() as f64;
-        let moved = sum(|it| it.bytes_moved);
-        let left = sum(|it| it.bytes_left);
-        let rate = sum(|it| it.bytes_per_second);
-        let mut progress = json!({
-            "action": name,
-            "progress": if left > 0.0 { moved / (moved + left) } else { 1.0 },
-            "current_speed": rate / f64::from(1 << 20),
-            "left_seconds": if left > 0.0 { (left / rate).min(f64::MAX) } else { 0.0 },
-        });
+        let mut progress = average_progress(&Vec::from_iter(stores.into_values()));
+        progress["action"] = name.into();
         if let Some(id) = id {
             progress["store_id"] = id.0.into();
         }
         return Ok(Json(progress));
     }
     Err(ApiError(StatusCode::NOT_FOUND, "no progress found: no such data is moving".to_owned()))
+}
+
+/// Averages each field over `stores`, as PD does. The speed is in MiB per second.
+fn average_progress(stores: &[StoreProgress]) -> Value {
+    let (mut progress, mut speed, mut left_seconds) = (0.0, 0.0, 0.0);
+    for store in stores {
+        let [moved, left, rate] =
+            [store.bytes_moved, store.bytes_left, store.bytes_per_second].map(|it| it as f64);
+        progress += if left > 0.0 { moved / (moved + left) } else { 1.0 };
+        speed += rate / f64::from(1 << 20);
+        left_seconds += if left > 0.0 { left / rate } else { 0.0 };
+    }
+
+    // The time left is infinite until a store has a rate, and JSON has no such number.
+    let average = |sum: f64| (sum / stores.len() as f64).min(f64::MAX);
+    json!({
+        "progress": average(progress),
+        "current_speed": average(speed),
+        "left_seconds": average(left_seconds),
+    })
 }
 
 fn parse_id(text: &str) -> Result<StoreId, ApiError> {
@@ -315,6 +327,22 @@ mod tests {
         assert_eq!(bytes(0), "0B");
         assert_eq!(bytes(1536), "1.5000KiB");
         assert_eq!(bytes(80 << 30), "80.0000GiB");
+    }
+
+    #[test]
+    fn progress_of_several_stores_is_their_average() {
+        let store = |moved: u64, left: u64, rate: u64| {
+            let mut store = StoreProgress::default();
+            store.bytes_moved = moved << 20;
+            store.bytes_left = left << 20;
+            store.bytes_per_second = rate << 20;
+            store
+        };
+        assert_eq!(
+            average_progress(&[store(10, 30, 3), store(60, 20, 1)]),
+            json!({ "progress": 0.5, "current_speed": 2.0, "left_seconds": 15.0 })
+        );
+        assert_eq!(average_progress(&[store(0, 1, 0), store(1, 0, 0)])["left_seconds"], f64::MAX);
     }
 
     #[test]

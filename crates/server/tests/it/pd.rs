@@ -157,7 +157,9 @@ async fn looks_up_regions_and_stores() {
         let one = pdpb::GetStoreRequest { header: header(&server), store_id: stores[0].id };
         assert_eq!(pd.get_store(one).await.unwrap().into_inner().store.unwrap().id, stores[0].id);
         let none = pdpb::GetStoreRequest { header: header(&server), store_id: 4711 };
-        assert_eq!(pd.get_store(none).await.unwrap_err().code(), Code::Unknown);
+        let error = pd.get_store(none).await.unwrap().into_inner().header.unwrap().error.unwrap();
+        assert_eq!(error.r#type(), pdpb::ErrorType::Unknown);
+        assert!(error.message.starts_with("invalid store ID 4711, not found"), "{error:?}");
     }
 }
 

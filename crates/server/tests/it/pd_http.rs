@@ -189,15 +189,34 @@ async fn settings_are_shown_and_changed() {
         (&json!(9), &json!("1h"))
     );
     assert_eq!(schedule["low-space-ratio"], 0.7);
-    let replication =
-        json!({ "max-replicas": 5, "location-labels": "zone,host", "isolation-level": "" });
+    assert_eq!(schedule["enable-joint-consensus"], "true");
+    let replication = json!({
+        "max-replicas": 5,
+        "location-labels": "zone,host",
+        "isolation-level": "",
+        "enable-placement-rules": "true",
+        "enable-placement-rules-cache": "false",
+        "strictly-match-label": "false",
+    });
     assert_eq!(get(&server, "/pd/api/v1/config/replicate").await, replication);
+
+    for (section, body) in [("schedule", &schedule), ("replicate", &replication)] {
+        let path = format!("/pd/api/v1/config/{section}");
+        assert_eq!(call(&server, "POST", &path, body.clone()).await.0, 200);
+        assert_eq!(get(&server, &path).await, *body);
+    }
+    assert_eq!(
+        call(&server, "GET", "/pd/api/v1/stores/progress?action=x", Value::Null).await.0,
+        404
+    );
 
     for (path, body) in [
         ("/pd/api/v1/config/schedule", json!({ "leader-schedule-limit": "many" })),
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 0 })),
         ("/pd/api/v1/config/replicate", json!({ "isolation-level": "rack" })),
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 0, "location-labels": "rack" })),
+        ("/pd/api/v1/config/replicate", json!({ "strictly-match-label": "true" })),
+        ("/pd/api/v1/config", json!({ "enable-placement-rules": false })),
         ("/pd/api/v1/config", json!({ "log.format": "json" })),
         ("/pd/api/v1/config?ttlSecond=10", json!({ "max-replicas": 1 })),
     ] {

@@ -48,7 +48,8 @@ pub(super) fn query_regions(
 }
 
 /// Returns up to `limit` regions that overlap `ranges`. A limit of 0 means no limit. A region that
-/// overlaps several consecutive ranges appears only once.
+/// overlaps several consecutive ranges appears only once. As in PD, an empty range yields the region
+/// around it.
 pub(super) fn batch_scan_regions(
     scheduler: &Scheduler,
     ranges: &[KeyRange],
@@ -57,7 +58,13 @@ pub(super) fn batch_scan_regions(
     let mut value: Vec<Arc<RegionInfo>> = Vec::new();
     let mut after = scheduler::LogPosition::default();
     for range in ranges {
-        let found = scheduler.scan_regions(range, limit)?;
+        let found = if range.is_empty() {
+            let scheduler::Response { value, after } = scheduler.get_region(&range.start)?;
+            let value = Vec::from_iter(value.filter(|info| info.region.range.start < range.end));
+            scheduler::Response { value, after }
+        } else {
+            scheduler.scan_regions(range, limit)?
+        };
         after = after.max(found.after);
         for info in found.value {
             if value.last().is_none_or(|last| last.region.id != info.region.id) {

@@ -200,7 +200,14 @@ impl Pd for PdService {
                 store: Some(store_to_proto(info)),
             })),
             Err(error) => {
-                let header = self.header_of(Err(error))?;
+                let header = match error {
+                    // PD has no error type for this case, but reports it in the header.
+                    Error::StoreNotFound { .. } => {
+                        let message = format!("{error} [{}]", error.code());
+                        self.error_header(pdpb::ErrorType::Unknown, message)
+                    }
+                    error => self.header_of(Err(error))?,
+                };
                 Ok(Response::new(pdpb::GetStoreResponse {
                     header,
                     ..pdpb::GetStoreResponse::default()
