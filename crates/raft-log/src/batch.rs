@@ -13,7 +13,7 @@ pub struct LogEntry {
     pub term: u64,
     /// The log index.
     pub index: u64,
-    /// The entry type, defined by the caller. It must be below 128.
+    /// The entry type, defined by the caller. It must be below 64.
     pub kind: u8,
     /// The payload, opaque to the log.
     pub data: Bytes,

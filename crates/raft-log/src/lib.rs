@@ -30,6 +30,7 @@
 
 mod batch;
 mod cache;
+mod compress;
 mod encrypt;
 mod error;
 mod format;

@@ -4,7 +4,10 @@ use std::{
     fmt,
     ops::Range,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use disk::Poison;
@@ -13,7 +16,7 @@ use runtime::Fs;
 use types::{Bytes, sync::Mutex};
 
 use crate::{
-    LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics, encrypt,
+    LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics, compress, encrypt,
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
     recovery,
@@ -51,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) poison: Poison,
+    may_compress: AtomicBool,
     /// This lock is held only briefly and never during I/O.
     pub(crate) state: Mutex<State>,
 }
@@ -62,7 +66,14 @@ impl Shared {
         options: Options,
         state: State,
     ) -> Arc<Shared> {
-        Arc::new(Shared { fs, dir, options, poison: Poison::default(), state: Mutex::new(state) })
+        Arc::new(Shared {
+            fs,
+            dir,
+            options,
+            poison: Poison::default(),
+            may_compress: AtomicBool::new(false),
+            state: Mutex::new(state),
+        })
     }
 
     pub(crate) fn open_file(&self, path: PathBuf) -> disk::Result<SegmentFile> {
@@ -114,11 +125,21 @@ impl RaftLog {
     /// non-contiguous entries, `Compacted` for entries at or below the base, `Unavailable` for
     /// compaction past the last entry, or `TooLarge`. Returns `Failed` if the log is poisoned.
     pub fn append(&self, batch: LogBatch) -> Result<Ticket> {
-        let batch = PreparedBatch::new(batch.operations, &self.shared.options.keyring);
+        let Options { keyring, compress_bytes_min, .. } = &self.shared.options;
+        let may_compress = self.shared.may_compress.load(Ordering::Relaxed);
+        let compress_bytes_min = if may_compress { *compress_bytes_min } else { usize::MAX };
+        let batch = PreparedBatch::new(batch.operations, keyring, compress_bytes_min);
+
         let mut state = self.shared.state.lock();
         // Check under the lock, so that no append is accepted after the writer has failed.
         self.shared.poison.check()?;
         state.append(batch)
+    }
+
+    /// Lets the log compress the large entries that are appended from now on, until it is closed.
+    /// Release 0.5.0 cannot read such entries.
+    pub fn enable_compression(&self) {
+        self.shared.may_compress.store(true, Ordering::Relaxed);
     }
 
     /// Checks that the log is still usable.
@@ -176,6 +197,21 @@ impl RaftLog {
             // A failed read poisons the log, as it does in the storage engine.
             result.map_err(|error| self.shared.poison.set(error))?;
         }
+
+        // The index knows only the stored sizes, so fewer entries may fit than were read.
+        let mut cost = 0_usize;
+        for (position, entry) in entries.iter_mut().enumerate() {
+            if !compress::decompress(entry) {
+                let detail = format!("cannot decompress entry {} of region {region}", entry.index);
+                let error = disk::Error::Corrupt { path: self.shared.dir.clone(), detail };
+                return Err(self.shared.poison.set(error).into());
+            }
+            cost = cost.saturating_add(entry.data.len() + RaftLog::ENTRY_OVERHEAD);
+            if cost > max_bytes {
+                entries.truncate(position.max(1));
+                break;
+            }
+        }
         Ok(entries)
     }
 
@@ -231,13 +267,13 @@ impl RaftLog {
         self.shared.state.lock().index.segments.iter().map(|segment| segment.live_entries).sum()
     }
 
-    /// Returns the total payload size of a region's entries, in bytes.
+    /// Returns the total size of a region's payloads as they are stored, in bytes.
     pub fn bytes(&self, region: u64) -> u64 {
         self.shared.state.lock().index.regions.get(&region).map_or(0, |region| region.bytes())
     }
 
-    /// Returns the lowest compaction index that leaves at most `bytes` of payload in the region's
-    /// log. Takes time linear in the number of remaining entries.
+    /// Returns the lowest compaction index that leaves at most `bytes` of stored payload in the
+    /// region's log. Takes time linear in the number of remaining entries.
     pub fn compact_index_for_size(&self, region: u64, bytes: u64) -> u64 {
         let state = self.shared.state.lock();
         state.index.regions.get(&region).map_or(0, |region| region.compact_index_for_size(bytes))
@@ -360,12 +396,14 @@ fn collect_cached(
 
     for index in low..high {
         let location = *region.location(index).expect("index should be within the checked bounds");
-        cost = cost.saturating_add(location.len as usize + RaftLog::ENTRY_OVERHEAD);
+        let cached = region.cached_entry(index);
+        let len = cached.map_or(location.len as usize, |cached| cached.data.len());
+        cost = cost.saturating_add(len + RaftLog::ENTRY_OVERHEAD);
         if cost > max_bytes && !entries.is_empty() {
             break;
         }
 
-        let (kind, data) = match region.cached_entry(index) {
+        let (kind, data) = match cached {
             Some(cached) => (cached.kind, cached.data.clone()),
             None => {
                 uncached.push(UncachedEntry { position: entries.len(), location });

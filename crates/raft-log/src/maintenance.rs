@@ -341,6 +341,7 @@ impl RaftLogWriter {
         ready.is_empty()
             && busy_bytes >= u64::from(self.shared.options.segment_bytes) / 2
             && !is_disk_full
+            && !self.is_bulk_loading()
             && self.shared.options.spares_max > 0
             && self.open.as_ref().is_some_and(half_full)
     }

@@ -22,6 +22,9 @@ pub struct Options {
     /// spare. Small files grow in smaller steps. Preallocating with zeros makes later fsyncs
     /// cheaper, because they do not have to allocate blocks.
     pub grow_bytes: u32,
+    /// The size from which an entry is compressed, once the log
+    /// [may compress](crate::RaftLog::enable_compression). A smaller entry would rarely save a page.
+    pub compress_bytes_min: usize,
     /// The keys that encrypt the payloads of entries.
     pub keyring: Keyring,
 }
@@ -34,6 +37,7 @@ impl Default for Options {
             purge_bytes: 512 << 20,
             spares_max: 4,
             grow_bytes: 512 << 10,
+            compress_bytes_min: 4 << 10,
             keyring: Keyring::default(),
         }
     }
@@ -57,7 +61,12 @@ impl Options {
 
     /// Returns options for a log on an in-memory file system.
     pub fn in_memory() -> Options {
-        Options { spares_max: 0, grow_bytes: 0, ..Options::default().with_purge_bytes(32 << 20) }
+        Options {
+            spares_max: 0,
+            grow_bytes: 0,
+            compress_bytes_min: usize::MAX,
+            ..Options::default().with_purge_bytes(32 << 20)
+        }
     }
 
     /// Sets `purge_bytes` and scales the segment size to match.

@@ -9,6 +9,7 @@ use types::Bytes;
 use crate::{
     Bounds, Error, LogEntry, Result, STATE_BYTES_MAX, Statistics, Ticket,
     batch::Operation,
+    compress::{COMPRESSED, compress},
     encrypt::StoredEntry,
     format::{self, EntryDigest, Origin},
     index::{Base, Created, Index, NewEntry, State as RegionState},
@@ -42,13 +43,22 @@ pub(crate) struct PreparedBatch {
 }
 
 impl PreparedBatch {
-    /// Encrypts and checksums the entries. Called before taking the lock.
-    pub(crate) fn new(operations: Vec<Operation>, keyring: &Keyring) -> PreparedBatch {
+    /// Compresses the entries of at least `compress_bytes_min`, and encrypts and checksums all
+    /// entries. Called before taking the lock.
+    pub(crate) fn new(
+        operations: Vec<Operation>,
+        keyring: &Keyring,
+        compress_bytes_min: usize,
+    ) -> PreparedBatch {
         let mut stored = Vec::with_capacity(operations.len());
         for operation in &operations {
-            if let Operation::Append { region, entries } = operation {
-                stored
-                    .extend(entries.iter().map(|entry| StoredEntry::new(keyring, *region, entry)));
+            let Operation::Append { region, entries } = operation else { continue };
+            for entry in entries {
+                assert!(entry.kind < COMPRESSED, "the two highest bits of a kind are reserved");
+                let is_large = entry.data.len() >= compress_bytes_min;
+                let compressed = if is_large { compress(entry) } else { None };
+                let entry = compressed.as_ref().unwrap_or(entry);
+                stored.push(StoredEntry::new(keyring, *region, entry));
             }
         }
         PreparedBatch { operations, stored }
@@ -274,7 +284,7 @@ fn append(
         );
     }
 
-    // The cache holds the plaintext.
+    // The cache holds the original payloads.
     let new_entries = entries.into_iter().zip(stored).map(|(entry, stored)| {
         let LogEntry { term, kind, data, .. } = entry;
         NewEntry { location: push(group, term, stored), kind, data }

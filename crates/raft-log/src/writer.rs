@@ -26,6 +26,8 @@ pub struct RaftLogWriter {
     pub(crate) durable_oldest: u64,
     /// The write groups that did not fit on the disk, oldest first.
     pub(crate) unwritten: VecDeque<WriteGroup>,
+    /// The moving average of the bytes that a write group has in large entries.
+    large_entry_bytes: u64,
     buffer: Vec<u8>,
 }
 
@@ -61,6 +63,13 @@ const PAGE_BYTES: u32 = 4 << 10;
 /// `grow_bytes`. A small log therefore uses little disk space.
 const GROW_BYTES_MIN: u32 = 64 << 10;
 
+/// An entry of this size comes from a batch of writes, or from a large value.
+const LARGE_ENTRY_BYTES: usize = 4 << 10;
+
+/// The log is under a bulk load if its write groups have this much in large entries. An fsync that
+/// allocates blocks writes about as much to the file system's journal, so zeros would cost more.
+const BULK_GROUP_BYTES: u64 = 16 << 10;
+
 impl RaftLogWriter {
     pub(crate) fn new(
         shared: Arc<Shared>,
@@ -75,6 +84,7 @@ impl RaftLogWriter {
             spares,
             durable_oldest,
             unwritten: VecDeque::new(),
+            large_entry_bytes: 0,
             buffer: Vec::new(),
         }
     }
@@ -115,6 +125,9 @@ impl RaftLogWriter {
             }
 
             self.durable_oldest = oldest;
+            let sizes = group.blob.iter().map(|(_, data)| data.len());
+            let large: usize = sizes.filter(|len| *len >= LARGE_ENTRY_BYTES).sum();
+            self.large_entry_bytes = (7 * self.large_entry_bytes + large as u64) / 8;
             count += 1;
             bytes += group.size().group_bytes();
         }
@@ -132,12 +145,19 @@ impl RaftLogWriter {
         Ok(state.durable)
     }
 
+    /// Returns whether the log is under a bulk load. Preallocation would then write each byte twice,
+    /// and only small writes gain much from its faster fsyncs.
+    pub(crate) fn is_bulk_loading(&self) -> bool {
+        self.large_entry_bytes >= BULK_GROUP_BYTES
+    }
+
     /// Writes and fsyncs one group. Returns false if the disk has no space for it.
     fn write_group(&mut self, group: &WriteGroup, oldest: u64) -> disk::Result<bool> {
         let is_new_segment = self.open.as_ref().is_none_or(|open| open.ordinal != group.segment);
         if is_new_segment && !self.rotate_segment(group)? {
             return Ok(false);
         }
+        let is_bulk_loading = self.is_bulk_loading();
         let open = self.open.as_mut().expect("active segment should be open");
 
         // Encode the body first, because the frame in front of it contains its checksum.
@@ -168,11 +188,13 @@ impl RaftLogWriter {
 
         // If the group leaves no allocated space for its sync mark, preallocate some more beyond it.
         let end = group.offset + buffer.len() as u32;
+        let page_end = (end + sync_mark::BYTES as u32).next_multiple_of(PAGE_BYTES);
         let allocated_before = open.allocated;
         let must_grow = end >= open.allocated;
         if must_grow {
             open.allocated = end;
-            let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
+            let wanted = if is_bulk_loading { page_end - end } else { end.max(GROW_BYTES_MIN) };
+            let grow_by = wanted.min(self.shared.options.grow_bytes);
             let allocated = end.saturating_add(grow_by).min(open.capacity);
             match open.file.write_zeros(u64::from(end), u64::from(allocated)) {
                 // Ignore a full disk here. Preallocation is optional, and the write group itself
@@ -188,8 +210,7 @@ impl RaftLogWriter {
 
         // Fill the last page with zeros. The page is not cached, so the kernel would have to read it
         // from disk before a partial write.
-        let page_end =
-            (end + sync_mark::BYTES as u32).next_multiple_of(PAGE_BYTES).min(open.allocated);
+        let page_end = page_end.min(open.allocated);
         buffer.resize((page_end - group.offset) as usize, 0);
         match open.file.write(buffer, u64::from(group.offset)) {
             // The retry overwrites a partial group. After a crash, it counts as a torn write.

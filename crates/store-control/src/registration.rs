@@ -36,6 +36,11 @@ impl Registration {
         self.state.as_ref()
     }
 
+    /// Returns the highest feature level that the store has seen.
+    pub fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
     /// Returns the newest incarnation, whether or not the scheduler has confirmed that incarnation.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state()?.newest()

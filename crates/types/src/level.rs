@@ -22,6 +22,9 @@ impl FeatureLevel {
     /// Locks and write records can carry a [`Deadline`](crate::Deadline).
     pub const DEADLINES: FeatureLevel = FeatureLevel(9);
 
+    /// A store compresses the large entries of its Raft log.
+    pub const COMPRESSED_LOG: FeatureLevel = FeatureLevel(9);
+
     /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel::DEADLINES;
 

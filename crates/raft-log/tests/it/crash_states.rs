@@ -53,6 +53,7 @@ fn tiny() -> Options {
         spares_max: 1,
         grow_bytes: 192,
         keyring: KEYRING.with_borrow(Keyring::clone),
+        ..Options::default()
     }
 }
 

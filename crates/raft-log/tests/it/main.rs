@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod basics;
+mod bulk;
 mod crash_states;
 mod encrypted;
 mod faults;

@@ -19,6 +19,7 @@ mod forward;
 mod gc_state;
 mod ingest;
 mod lock_waits;
+mod log_compression;
 mod members;
 mod members_of_pd;
 mod old_peers;

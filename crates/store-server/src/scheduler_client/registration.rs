@@ -239,6 +239,7 @@ impl Registrar {
                     if self.state.on_registered(level) {
                         self.on_level_raised(level).await?;
                     }
+                    self.enable_formats();
                     return Ok(());
                 }
                 Err(error) => return Err(error.into()),
@@ -287,7 +288,15 @@ impl Registrar {
         if self.state.on_renewed(level, now) {
             self.on_level_raised(level).await?;
         }
+        self.enable_formats();
         Ok(())
+    }
+
+    /// Lets the Raft log use the formats of the store's feature level.
+    fn enable_formats(&self) {
+        if self.state.level() >= FeatureLevel::COMPRESSED_LOG {
+            self.log.enable_compression();
+        }
     }
 
     async fn on_level_raised(&mut self, level: FeatureLevel) -> Result<(), StartError> {

@@ -582,9 +582,12 @@ pub(super) fn open_files(
         purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
         spares_max: 1,
         grow_bytes: 4 << 10,
+        // Padding is meant to fill the log, so only the runs without it compress.
+        compress_bytes_min: if options.command_padding == 0 { 64 } else { usize::MAX },
         keyring: keys.keyring().clone(),
     };
     let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
+    log.enable_compression();
 
     let keyring = keys.keyring().clone();
     let snapshots = Snapshots::open_with_keys(fs, &dir.join("snapshots"), disks.engine(), keyring)?
