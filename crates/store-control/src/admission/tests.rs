@@ -547,6 +547,35 @@ fn window_is_small_only_beside_light_clients() {
 }
 
 #[test]
+fn large_writes_beside_light_clients_keep_to_what_the_disk_takes_at_once() {
+    let admitted = |has_light_clients, kind, bytes| {
+        let mut controller = Controller::<()>::new(LIMITS);
+        controller.activate(ms(0));
+        let burst_bytes = Some(40_000);
+        let load = Load { has_light_clients, burst_bytes, busy_percent: 0, ..BUSY };
+        controller.tick(ms(0), load);
+        controller.tick(TICK, load);
+
+        let write = Work { cost: 1 + bytes / COST_BYTES, bytes, ..work(kind, 50) };
+        let mut grants = Vec::new();
+        for _ in 0..2 {
+            for grant in grants {
+                controller.release(grant, None);
+            }
+            grants =
+                Vec::from_iter((0..100).filter_map(|_| controller.try_admit(Lane::Write, &write)));
+        }
+        grants.len()
+    };
+
+    for kind in [Kind::New, Kind::Background] {
+        assert_eq!(admitted(false, kind, 1 << 20), 4);
+        assert_eq!(admitted(true, kind, 1 << 20), 1);
+        assert_eq!(admitted(true, kind, 16_000), 10);
+    }
+}
+
+#[test]
 fn distant_replicas_and_slow_disks_cause_no_waits() {
     // By Little's law, 1,000 writes per second that take 400 ms each need a window of 400.
     const WRITES_PER_TICK: usize = 50;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftstore::store::WriteLimits;
 use types::marks::mutant;
 
-use super::{COST_BYTES, Kind, Lane, State, Work};
+use super::{Kind, Lane, State, Work};
 
 /// The window of writes after an idle period.
 pub(super) const INITIAL: u64 = 128;
@@ -31,6 +31,11 @@ const DELAY_TARGET: Duration = Duration::from_millis(100);
 
 /// The same target while light clients are present.
 const LIGHT_DELAY_TARGET: Duration = Duration::from_millis(5);
+
+/// The bytes in flight beside light clients, in units of [`Load::burst_bytes`]. They fill two write
+/// groups, one in its fsync and one that waits. Each needs two bursts to keep the disk busy, because
+/// an fsync that extends a file also waits for the file system's journal.
+const LIGHT_BURSTS: u64 = 4;
 
 /// The threads count as busy from this [`Load::busy_percent`]. They also wait for each other and
 /// for followers, so a saturated store can stay well below 100.
@@ -75,6 +80,7 @@ impl Load {
 pub struct Grant {
     lane: Lane,
     slots: u64,
+    bytes: u64,
     generation: u64,
     is_background: bool,
     was_unloaded: bool,
@@ -95,6 +101,10 @@ pub(super) struct Window {
     in_flight: [u64; 2],
     /// The part of `in_flight` that background writes take.
     background: [u64; 2],
+    /// The bytes in flight of the same two generations, of foreground and of background writes.
+    bytes: [[u64; 2]; 2],
+    /// The limit on those bytes, which one write of any size may exceed.
+    bytes_max: u64,
     generation: u64,
     generation_end: Duration,
     /// The time of the last tick, or `None` after an idle period.
@@ -119,6 +129,8 @@ impl Window {
             size,
             in_flight: [0; 2],
             background: [0; 2],
+            bytes: [[0; 2]; 2],
+            bytes_max: u64::MAX,
             generation: 0,
             generation_end: Duration::ZERO,
             last_tick: None,
@@ -143,10 +155,13 @@ impl Window {
     pub(super) fn has_room(&self, is_foreground: bool) -> bool {
         let background = self.background[0] + self.background[1];
         let foreground = self.in_flight() - background;
+        let [foreground_bytes, background_bytes] = self.bytes.map(|[new, old]| new + old);
         if is_foreground {
-            foreground < self.size
+            foreground < self.size && foreground_bytes < self.bytes_max
         } else {
-            self.in_flight() < self.size && (foreground == 0 || background < self.size.div_ceil(4))
+            self.in_flight() < self.size
+                && (foreground == 0 || background < self.size.div_ceil(4))
+                && foreground_bytes + background_bytes < self.bytes_max
         }
     }
 
@@ -174,14 +189,18 @@ impl Window {
         if is_background {
             self.background[0] += slots;
         }
+        self.bytes[usize::from(is_background)][0] += work.bytes;
         self.peak = self.peak.max(self.in_flight());
-        Grant { lane: self.lane, slots, generation: self.generation, is_background, was_unloaded }
+
+        let Window { lane, generation, .. } = *self;
+        Grant { lane, slots, bytes: work.bytes, generation, is_background, was_unloaded }
     }
 
     pub(super) fn release(&mut self, grant: Grant, latency: Option<Duration>) {
         let age = (self.generation - grant.generation) as usize;
         if age < self.in_flight.len() {
             self.in_flight[age] -= grant.slots;
+            self.bytes[usize::from(grant.is_background)][age] -= grant.bytes;
             if grant.is_background {
                 self.background[age] -= grant.slots;
             }
@@ -233,18 +252,18 @@ impl Window {
             self.size
         };
         self.size = size.max(needed).max(size_min);
-        if load.has_light_clients
-            && let Some(bytes) = load.burst_bytes
-        {
-            // Large writes fill the disk rather than the threads, and lengthen every fsync.
-            self.size = self.size.min(bytes / COST_BYTES).max(size_min);
-        }
+
+        // Large writes fill the disk rather than the threads, and lengthen every fsync. Their slots
+        // say little about their size.
+        let burst_bytes = load.burst_bytes.filter(|_| load.has_light_clients);
+        self.bytes_max = burst_bytes.map_or(u64::MAX, |bytes| LIGHT_BURSTS * bytes.max(1));
 
         if now >= self.generation_end {
             self.generation += 1;
             self.generation_end = now + GENERATION.max(2 * latency);
             self.in_flight = [0, self.in_flight[0]];
             self.background = [0, self.background[0]];
+            self.bytes = self.bytes.map(|[new, _]| [0, new]);
         }
     }
 
@@ -256,6 +275,7 @@ impl Window {
     /// Forgets the last period of load.
     pub(super) fn reset(&mut self) {
         self.size = INITIAL;
+        self.bytes_max = u64::MAX;
         self.last_tick = None;
         self.throughput = 0.0;
     }
