@@ -59,8 +59,6 @@ pub use keyspace::Keyspace;
 #[doc(hidden)]
 pub use mutants::{EXPIRY_MUTANTS, FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
 #[doc(hidden)]
-pub use raw::chunks;
-#[doc(hidden)]
 pub use region_cache::RegionCache;
 #[doc(inline)]
 pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive, VersionedPair};
@@ -82,4 +80,4 @@ pub use shell::{
 };
 #[cfg(feature = "driver")]
 #[doc(hidden)]
-pub use shell::{admin, dial, scheduler, wire};
+pub use shell::{BulkChange, BulkWrite, Existing, admin, dial, scheduler, wire};

@@ -134,7 +134,7 @@ fn sorted_keys(
 
 /// Splits `items` into chunks that stay within the key count and byte limits of one request. An
 /// item that exceeds the byte limit gets its own chunk.
-pub fn chunks<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {
+pub(crate) fn chunks<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {
     let mut items = items.into_iter().peekable();
     std::iter::from_fn(move || {
         let mut chunk = vec![items.next()?];

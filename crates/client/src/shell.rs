@@ -110,7 +110,7 @@ pub use export::{RawExport, WrittenKeys};
 pub use gc::GcRound;
 pub use raw::RawClient;
 pub use scanner::Scanner;
-pub use txn::{Snapshot, Sum, Transaction, TxnClient};
+pub use txn::{BulkChange, BulkWrite, Existing, Snapshot, Sum, Transaction, TxnClient};
 pub use watch::Watch;
 
 use connections::Connections;

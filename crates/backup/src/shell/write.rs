@@ -4,14 +4,14 @@
 //! A transactional key keeps its deadline exactly. If the deadline passes before the commit, the put
 //! acts as a deletion. A standby's follower writes suspended deadlines (`standby/deadlines.rs`).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use client::{AmbiguousWrites, Client, ExpiringPair, Pair, TxnClient, chunks};
+use client::{AmbiguousWrites, BulkChange, BulkWrite, Client, Existing, ExpiringPair, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{Bytes, Deadline};
 
-use super::retry::with_retries;
+use super::retry::{RetryBudget, with_retries};
 use crate::{KeySet, Result, chunk::deadline};
 
 /// The number of concurrent compare-and-swap requests in [`write_missing`]. Concurrent writes share
@@ -21,27 +21,13 @@ const CAS_CONCURRENCY: usize = 32;
 /// The timeout of [`write_atomically`], which may commit half a million keys.
 const LARGE_TXN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A put or a deletion of a transactional key.
-pub(super) struct Mutation {
-    pub(super) key: Bytes,
-    /// The new value, or `None` to delete the key.
-    value: Option<Bytes>,
-    deadline: Option<Deadline>,
-}
-
-impl Mutation {
-    /// Creates the put with which `client` stores `pair`.
-    pub(super) fn put(client: &Client, pair: ExpiringPair) -> Result<Mutation> {
-        let mut deadline = deadline(&pair)?;
-        if client.is_standby_follower() {
-            deadline = deadline.map(Deadline::suspend);
-        }
-        Ok(Mutation { key: pair.key, value: Some(pair.value), deadline })
+/// Returns the put with which `client` stores the transactional `pair`.
+pub(super) fn put_of(client: &Client, pair: ExpiringPair) -> Result<BulkChange> {
+    let mut deadline = deadline(&pair)?;
+    if client.is_standby_follower() {
+        deadline = deadline.map(Deadline::suspend);
     }
-
-    pub(super) fn delete(key: Bytes) -> Mutation {
-        Mutation { key, value: None, deadline: None }
-    }
+    Ok(BulkChange { key: pair.key, value: Some(pair.value), deadline })
 }
 
 /// Returns the time by which the cluster expires keys, in Unix milliseconds. A wrong local clock
@@ -66,7 +52,7 @@ pub(super) async fn time_for_ttls(client: &Client, pairs: &[ExpiringPair]) -> Re
     if has_ttls { cluster_time_ms(client).await } else { Ok(0) }
 }
 
-/// Writes `puts` and deletes the keys in `deletes`, in batches.
+/// Writes `puts` and deletes the keys in `deletes`, in batches. All keys must be distinct.
 ///
 /// # Errors
 /// Returns an error if a batch fails, in which case earlier batches remain written.
@@ -93,12 +79,7 @@ pub(super) fn write_at(
     Box::pin(async move {
         let ttl = remaining_ttl(now_ms);
         let KeySet::Raw(cf) = key_set else {
-            let txns = client.txn();
-            for batch in batches(client, puts, deletes)? {
-                with_retries(async || commit(&txns, &batch).await).await?;
-            }
-            txns.idle().await;
-            return Ok(());
+            return write_txn(client, puts, deletes, Existing::Overwrite).await.map(drop);
         };
 
         let raw = client.raw().with_cf(cf).with_ambiguous_writes(AmbiguousWrites::Retry);
@@ -115,10 +96,20 @@ pub(super) fn write_at(
     })
 }
 
-/// Commits `mutations` as one transaction. Their keys must be in one keyspace.
-pub(super) async fn write_atomically(client: &Client, mutations: Vec<Mutation>) -> Result<()> {
+/// Commits `changes` as one transaction. Their keys must be in one keyspace.
+pub(super) async fn write_atomically(client: &Client, changes: Vec<BulkChange>) -> Result<()> {
     let txns = client.txn().with_timeout(LARGE_TXN_TIMEOUT);
-    with_retries(async || commit(&txns, &mutations).await).await?;
+    let commit = async || {
+        let mut txn = txns.begin_optimistic().await?;
+        for BulkChange { key, value, deadline } in &changes {
+            match value {
+                Some(value) => txn.put_until(key, value, *deadline).await?,
+                None => txn.delete(key).await?,
+            }
+        }
+        txn.commit().await
+    };
+    with_retries(commit).await?;
     txns.idle().await;
     Ok(())
 }
@@ -130,14 +121,8 @@ pub(super) async fn write_missing(
     key_set: KeySet,
     puts: Vec<ExpiringPair>,
 ) -> Result<u64> {
-    let mut written = 0;
     let KeySet::Raw(cf) = key_set else {
-        let txns = client.txn();
-        for batch in batches(client, puts, Vec::new())? {
-            written += with_retries(async || commit_missing(&txns, &batch).await).await?;
-        }
-        txns.idle().await;
-        return Ok(written);
+        return write_txn(client, puts, Vec::new(), Existing::Keep).await;
     };
 
     let ttl = remaining_ttl(time_for_ttls(client, &puts).await?);
@@ -149,6 +134,7 @@ pub(super) async fn write_missing(
             .await
     });
 
+    let mut written = 0;
     let mut swaps = swaps.buffer_unordered(CAS_CONCURRENCY);
     while let Some((is_swapped, _)) = swaps.try_next().await? {
         written += u64::from(is_swapped);
@@ -168,45 +154,26 @@ fn remaining_ttl(now_ms: u64) -> impl Fn(&ExpiringPair) -> Option<Duration> {
     }
 }
 
-/// Groups transactional changes into batches of neighbouring keys. A batch within one region
-/// commits in one phase.
-fn batches(
+/// Writes transactional keys in bulk, and returns the number of changes written.
+async fn write_txn(
     client: &Client,
     puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
-) -> Result<impl Iterator<Item = Vec<Mutation>>> {
-    let puts = puts.into_iter().map(|pair| Mutation::put(client, pair));
+    existing: Existing,
+) -> Result<u64> {
+    let puts = puts.into_iter().map(|pair| put_of(client, pair));
     let mut changes = puts.collect::<Result<Vec<_>>>()?;
-    changes.extend(deletes.into_iter().map(Mutation::delete));
-    changes.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(chunks(changes, |it| it.key.len() + it.value.as_ref().map_or(0, Bytes::len)))
-}
+    changes.extend(deletes.into_iter().map(BulkChange::delete));
 
-/// Commits a batch in one transaction.
-async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
-    let mut txn = txns.begin_optimistic().await?;
-    for Mutation { key, value, deadline } in batch {
-        match value {
-            Some(value) => txn.put_until(key, value, *deadline).await?,
-            None => txn.delete(key).await?,
+    let txns = client.txn();
+    let mut bulk = BulkWrite::new(changes, existing);
+    let mut budget = RetryBudget::new();
+    loop {
+        let remaining = bulk.remaining();
+        let Err(error) = bulk.run(&txns).await else { return Ok(bulk.written()) };
+        if bulk.remaining() < remaining {
+            budget.reset();
         }
+        budget.wait(error).await?;
     }
-    txn.commit().await.map(drop)
-}
-
-/// Writes the keys of `batch` that do not exist yet, in one transaction. A concurrent write to one
-/// of these keys causes a write conflict.
-async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
-    let mut txn = txns.begin_optimistic().await?;
-    let found = txn.batch_get(batch.iter().map(|mutation| &mutation.key)).await?;
-    let mut existing: BTreeSet<Bytes> = BTreeSet::new();
-    existing.extend(found.into_iter().map(|pair| pair.key));
-    let mut written = 0;
-    for Mutation { key, value, deadline } in batch {
-        if let Some(value) = value.as_ref().filter(|_| !existing.contains(key)) {
-            txn.put_until(key, value, *deadline).await?;
-            written += 1;
-        }
-    }
-    txn.commit().await.map(|_| written)
 }

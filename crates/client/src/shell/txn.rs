@@ -6,9 +6,11 @@
 //! | `transaction.rs` | [`Transaction`] |
 //! | `snapshot.rs` | [`Snapshot`] |
 //! | `single.rs` | the calls that are a whole transaction |
+//! | `bulk.rs` | [`BulkWrite`], which writes many keys without atomicity |
 //! | `counter.rs` | additions that share a transaction |
 //! | `cancel.rs` | releasing the locks of cancelled calls |
 
+mod bulk;
 mod cancel;
 mod counter;
 mod single;
@@ -32,6 +34,7 @@ use crate::{
     },
 };
 
+pub use bulk::{BulkChange, BulkWrite, Existing};
 pub(super) use counter::Counters;
 pub use counter::Sum;
 pub use snapshot::Snapshot;

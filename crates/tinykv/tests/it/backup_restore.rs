@@ -190,7 +190,7 @@ async fn prune_keeps_backup_that_is_being_read() {
 }
 
 /// Returns the number of gRPC requests of type `kind` that the first store has served.
-async fn requests(cluster: &Cluster, kind: &str) -> u64 {
+pub(crate) async fn requests(cluster: &Cluster, kind: &str) -> u64 {
     let address = &cluster.status_addresses()[0];
     let metrics = client::shell::http::get(address, "/metrics", patient::TIMEOUT).await;
     let series = format!("tikv_grpc_msg_duration_seconds_count{{type=\"{kind}\"");

@@ -10,6 +10,7 @@ mod backup_coverage;
 mod backup_follow;
 mod backup_kills;
 mod backup_restore;
+mod bulk;
 mod canary;
 mod cli_data;
 mod cli_text;

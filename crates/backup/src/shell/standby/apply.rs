@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, mem};
 
-use client::{Client, ExpiringPair};
+use client::{BulkChange, Client, ExpiringPair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, TimeStamp,
@@ -22,7 +22,7 @@ use crate::{
     shell::{
         retry::with_retries,
         scan::{Scanner, Source},
-        write::{Mutation, cluster_time_ms, write, write_atomically},
+        write::{cluster_time_ms, put_of, write, write_atomically},
     },
 };
 
@@ -126,7 +126,7 @@ impl<'a> StepWriter<'a> {
         let Some(stale) = self.stale_keys().await? else { return self.write_in_batches().await };
 
         // A reader must find the primary lock of a transaction in its own keyspace.
-        let mut keyspaces = BTreeMap::<Bytes, Vec<Mutation>>::new();
+        let mut keyspaces = BTreeMap::<Bytes, Vec<BulkChange>>::new();
         let client = self.claim.client();
         for (key, pair) in
             self.pending.keys.into_iter().chain(stale.into_iter().map(|key| (key, None)))
@@ -134,8 +134,8 @@ impl<'a> StepWriter<'a> {
             let has_prefix = self.log.api == ApiMode::V2 && key.starts_with(b"x");
             let prefix_bytes = if has_prefix { KEYSPACE_PREFIX_BYTES.min(key.len()) } else { 0 };
             keyspaces.entry(key.slice(..prefix_bytes)).or_default().push(match pair {
-                Some(pair) => Mutation::put(client, pair)?,
-                None => Mutation::delete(key),
+                Some(pair) => put_of(client, pair)?,
+                None => BulkChange::delete(key),
             });
         }
 

@@ -17,7 +17,7 @@ use crate::{
         wire,
     },
     txn::{
-        Command, Commit, Detail, Expiry, HeartBeat, Locking, Lookup,
+        Command, Commit, Detail, Expiry, HeartBeat, Locking, Lookup, commit,
         lock::{self, LockIntent},
         read,
     },
@@ -518,10 +518,16 @@ impl Transaction {
     /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
     /// error, the transaction has not committed and never will.
     pub async fn commit(self) -> Result<Option<TimeStamp>> {
-        self.txns.clone().run_to_end(|_| self.run_commit()).await
+        let plan = self.core.commit_plan();
+        self.commit_with(plan).await
     }
 
-    fn run_commit(mut self) -> BoxFuture<'static, Result<Option<TimeStamp>>> {
+    /// Like [`Transaction::commit`], with the mutations of `plan` instead of the write buffer.
+    pub(super) async fn commit_with(self, plan: commit::Plan) -> Result<Option<TimeStamp>> {
+        self.txns.clone().run_to_end(|_| self.run_commit(plan)).await
+    }
+
+    fn run_commit(mut self, plan: commit::Plan) -> BoxFuture<'static, Result<Option<TimeStamp>>> {
         Box::pin(async move {
             // A cancelled `add` must first release its lock, which an optimistic prewrite rejects.
             if let (Locking::Optimistic, Some(turn)) = (self.core.locking(), &self.lock_turn) {
@@ -531,8 +537,7 @@ impl Transaction {
             self.has_ended = true;
             let timeout = self.txns.options.timeout;
             let seed = self.txns.client.next_seed();
-            let commit = Commit::new(self.core.commit_plan(), timeout, seed)
-                .validating(self.core.read_set());
+            let commit = Commit::new(plan, timeout, seed).validating(self.core.read_set());
 
             self.start_heart_beat(commit.heart_beat());
             let finished = self.txns.drive(commit).await;

@@ -3,7 +3,9 @@
 
 use std::{io::Write, time::Duration};
 
-use client::{Direction, Error, Kind, Pair, Transaction, TxnClient, VersionedPair};
+use client::{
+    BulkChange, BulkWrite, Direction, Error, Existing, Pair, Transaction, TxnClient, VersionedPair,
+};
 use types::{Bytes, KeyRange, TimeStamp, key::successor, limits};
 
 use super::{
@@ -208,41 +210,18 @@ async fn delete_range(
 ) -> Result<(), Error> {
     let snapshot = txns.snapshot(txns.timestamp().await?);
     loop {
-        let limit = limits::CLIENT_SCAN_PAGE;
+        let limit = limits::CLIENT_ONE_PHASE_KEYS_MAX;
         let page = snapshot.scan_with(range.clone(), limit, Direction::Forward, true).await?;
-        let Some(last) = page.last() else { return Ok(()) };
+        let next = page.get(limit - 1).map(|last| successor(&last.key));
 
-        // A large batch can lose every race against a busy key, so a conflict halves the batch.
-        let mut batches = vec![&page[..]];
-        while let Some(batch) = batches.pop() {
-            let delete = async |txn: &mut Transaction| {
-                for pair in batch {
-                    txn.delete(&pair.key).await?;
-                }
-                Ok(())
-            };
-            let result = if batch.len() == 1 {
-                txns.transaction(delete).await
-            } else {
-                let mut txn = txns.begin().await?;
-                delete(&mut txn).await?;
-                commit(txn, txns).await.map(drop)
-            };
+        let deletions = page.into_iter().map(|pair| BulkChange::delete(pair.key)).collect();
+        let mut bulk = BulkWrite::new(deletions, Existing::Overwrite);
+        let result = bulk.run(txns).await;
+        *deleted += bulk.written() as usize;
+        result?;
 
-            match result {
-                Ok(()) => *deleted += batch.len(),
-                Err(error) if error.kind() == Kind::Conflict && batch.len() > 1 => {
-                    let (first, second) = batch.split_at(batch.len() / 2);
-                    batches.extend([second, first]);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-
-        if page.len() < limit {
-            return Ok(());
-        }
-        range.start = successor(&last.key);
+        let Some(next) = next else { return Ok(()) };
+        range.start = next;
     }
 }
 

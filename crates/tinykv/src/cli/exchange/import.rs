@@ -4,7 +4,6 @@
 //! the line number and a remedy. Text that belongs to no pair, such as a title, gets a warning.
 
 use std::{
-    collections::BTreeMap,
     fs::File,
     io::{self, BufReader, Read, Write as _},
 };
@@ -14,7 +13,7 @@ use clap::Args;
 use client::ExpiringPair;
 use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
-use types::{ApiMode, Bytes, Code, Deadline, FeatureLevel, KeyRange, limits};
+use types::{ApiMode, Code, Deadline, FeatureLevel, KeyRange, limits};
 
 use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
@@ -29,8 +28,9 @@ use crate::cli::{
 pub(super) const RECORD_BYTES_MAX: usize =
     6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 1024;
 
-/// The maximum number of pairs in one write batch. `BATCH_BYTES` limits the batch's size.
-const BATCH_PAIRS: usize = 4096;
+/// The maximum number of pairs that are sorted and written together, and their maximum size. Each
+/// region then gets many pairs at once, even if the keys are in random order.
+const BATCH_PAIRS: usize = 32 << 10;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// The name of the optional column or field with a key's expiry time.
@@ -169,11 +169,11 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         };
         let mut notice = PinNotice::new(&client).await?;
         loop {
-            let mut batch = BTreeMap::new();
+            let mut batch = Vec::new();
             let filled = fill(&mut batch, &mut *records, limits, &mut warnings, &mut expired);
+            keep_last_values(&mut batch);
             let pairs = batch.len();
-            let result =
-                backup::write(&client, key_set, batch.into_values().collect(), Vec::new()).await;
+            let result = backup::write(&client, key_set, batch, Vec::new()).await;
             notice.check(global, &client).await;
             result.map_err(|error| match written {
                 0 => CliError::from(error),
@@ -330,10 +330,10 @@ impl Limits {
     }
 }
 
-/// Reads records until the batch is full or the input ends. If a key occurs more than once, the
-/// last value wins. Records that have expired are only counted, so that they erase no live key.
+/// Reads records until the batch is full or the input ends. Records that have expired are only
+/// counted, so that they erase no live key.
 fn fill(
-    batch: &mut BTreeMap<Bytes, ExpiringPair>,
+    batch: &mut Vec<ExpiringPair>,
     records: &mut dyn Records,
     limits: Limits,
     warnings: &mut Warnings,
@@ -349,9 +349,16 @@ fn fill(
         }
 
         bytes += pair.key.len() + pair.value.len();
-        batch.insert(pair.key.clone(), pair);
+        batch.push(pair);
     }
     Ok(())
+}
+
+/// Sorts `batch`. If a key occurs more than once, its last value wins.
+fn keep_last_values(batch: &mut Vec<ExpiringPair>) {
+    batch.reverse();
+    batch.sort_by(|a, b| a.key.cmp(&b.key));
+    batch.dedup_by(|a, b| a.key == b.key);
 }
 
 #[cfg(test)]

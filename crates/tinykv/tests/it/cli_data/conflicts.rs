@@ -31,22 +31,22 @@ fn writes_and_range_deletions_succeed_beside_a_busy_key() {
 #[test]
 fn failed_range_deletion_reports_how_far_it_got() {
     let fixture = Fixture::start(ApiMode::V1);
-    fixture.import_txn(1100);
+    fixture.import_txn(2100);
     let _holder = fixture.runtime.block_on(async {
         let client = fixture.cluster.patient_client().await;
         let mut holder = client.txn().begin_pessimistic().await.unwrap();
-        holder.lock_keys(["k1099"]).await.unwrap();
+        holder.lock_keys(["k2099"]).await.unwrap();
         holder
     });
 
     // On a slow machine, the first batch can time out as well.
     let delete = || {
-        fixture.import_txn(1099);
+        fixture.import_txn(2099);
         let result = fixture.run(&["delete", "--prefix", "k", "--yes", "--timeout", "2s"]);
         assert_ne!(result.code, Some(0));
         result.stderr
     };
     eventually_blocking("the first batch is deleted", delete, |stderr| {
-        stderr.contains("stopped after deleting 1024 keys: ")
+        stderr.contains("stopped after deleting 2048 keys: ")
     });
 }
