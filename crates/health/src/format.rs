@@ -1,6 +1,31 @@
 //! Formats sizes, durations, counts and keys for people.
 
-use std::{fmt::Write as _, time::Duration};
+use std::{
+    sync::{
+        LazyLock,
+        atomic::{AtomicU8, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// The number of bytes that [`escape`] checks at once, with vector instructions.
+const BLOCK_BYTES: usize = 16;
+
+/// The text of each byte that is not part of a printable non-ASCII character, and its length. A fixed
+/// size lets [`escape`] copy the text without a branch, which binary data would often mispredict.
+static BYTE_TEXTS: LazyLock<[([u8; 4], usize); 256]> = LazyLock::new(|| {
+    std::array::from_fn(|byte| {
+        let mut text = [0; 4];
+        let mut len = 0;
+        // Quotes lose their backslash.
+        let is_quote = matches!(byte as u8, b'"' | b'\'');
+        for part in (byte as u8).escape_ascii().skip(usize::from(is_quote)) {
+            text[len] = part;
+            len += 1;
+        }
+        (text, len)
+    })
+});
 
 /// Formats a duration with about three significant digits and a unit, e.g. `1.9 ms`.
 pub fn duration(duration: Duration) -> String {
@@ -55,41 +80,65 @@ pub fn count(n: usize, noun: &str) -> String {
 /// Escapes a key or value as a single line of text. `types::parse::bytes::key` parses the result
 /// back.
 pub fn escape(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    let mut rest = bytes;
-    if rest.starts_with(b"0x") {
-        out.push_str("\\x30"); // so the key is not parsed back as hexadecimal
-        rest = &rest[1..];
+    let mut out = Vec::with_capacity(bytes.len());
+    let mut at = 0;
+    if bytes.starts_with(b"0x") {
+        out.extend_from_slice(b"\\x30"); // so the key is not parsed back as hexadecimal
+        at = 1;
     }
 
-    for chunk in rest.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\\' => out.push_str("\\\\"),
-                '\n' => out.push_str("\\n"),
-                '\r' => out.push_str("\\r"),
-                '\t' => out.push_str("\\t"),
-                // Print quotes unescaped. For other characters, `escape_debug` detects the
-                // unprintable ones: control characters, bidirectional marks and private-use code
-                // points.
-                '"' | '\'' => out.push(c),
-                c if c.escape_debug().len() == 1 => out.push(c),
-                c => {
-                    for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                        push_byte(&mut out, byte);
-                    }
-                }
+    let texts = &*BYTE_TEXTS;
+    while at < bytes.len() {
+        let (blocks, _) = bytes[at..].as_chunks();
+        let plain = BLOCK_BYTES * blocks.iter().take_while(|block| is_plain_ascii(block)).count();
+        out.extend_from_slice(&bytes[at..at + plain]);
+        at += plain;
+
+        let end = bytes.len().min(at + BLOCK_BYTES);
+        while at < end {
+            if let Some(len) = printable_char_len(&bytes[at..]) {
+                out.extend_from_slice(&bytes[at..at + len]);
+                at += len;
+            } else {
+                let (text, len) = texts[usize::from(bytes[at])];
+                out.extend_from_slice(&text);
+                out.truncate(out.len() - (text.len() - len));
+                at += 1;
             }
         }
-        for &byte in chunk.invalid() {
-            push_byte(&mut out, byte);
-        }
     }
-    out
+    String::from_utf8(out).expect("only whole characters should be copied")
 }
 
-fn push_byte(out: &mut String, byte: u8) {
-    write!(out, "\\x{byte:02x}").expect("writing to a string cannot fail");
+fn is_plain_ascii(block: &[u8; BLOCK_BYTES]) -> bool {
+    // An early exit would prevent vectorization.
+    block.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~') & (*byte != b'\\'))
+}
+
+/// Returns the length of the first character, if it is valid, printable and not ASCII.
+fn printable_char_len(bytes: &[u8]) -> Option<usize> {
+    // A UTF-8 sequence starts with the bits 11, and continues with the bits 10.
+    let start = u16::from_be_bytes(*bytes.first_chunk()?);
+    if start & 0xc0c0 != 0xc080 {
+        return None;
+    }
+
+    let len = start.leading_ones() as usize;
+    let c = str::from_utf8(bytes.get(..len)?).ok()?.chars().next()?;
+    is_printable(c).then_some(len)
+}
+
+/// Returns false for control characters, bidirectional marks, private-use code points and the like.
+fn is_printable(c: char) -> bool {
+    /// The known lengths of `escape_debug`, which searches long tables. Zero means unknown. The first
+    /// two planes have nearly all characters in use.
+    static LENGTHS: [AtomicU8; 0x2_0000] = [const { AtomicU8::new(0) }; 0x2_0000];
+
+    let Some(known) = LENGTHS.get(c as usize) else { return c.escape_debug().len() == 1 };
+    if known.load(Relaxed) == 0 {
+        known.store(c.escape_debug().len() as u8, Relaxed);
+    }
+    known.load(Relaxed) == 1
 }
 
 #[cfg(test)]
@@ -122,6 +171,25 @@ mod tests {
         }
         assert_eq!(escape("grün".as_bytes()), "grün");
         assert_eq!(escape(b"\x00a"), "\\x00a");
+    }
+
+    #[test]
+    fn each_character_has_the_same_escape_at_any_offset() {
+        let wide = (0x300..=0x10_ffff).step_by(251).chain([0x202e, 0xe000, 0xfeff, 0x1_f600]);
+        for c in (0..0x300).chain(wide).filter_map(char::from_u32) {
+            let expected = match c {
+                '\\' | '\n' | '\r' | '\t' => c.escape_debug().to_string(),
+                _ if matches!(c, '"' | '\'') || c.escape_debug().len() == 1 => c.to_string(),
+                _ => c.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
+            };
+            for offset in [0, 1, 15, 16, 17, 40] {
+                let plain = "a".repeat(offset);
+                let text = format!("{plain}{c}{plain}{c}");
+                let escaped = format!("{plain}{expected}{plain}{expected}");
+                assert_eq!(escape(text.as_bytes()), escaped);
+                assert_eq!(escape(&[text.as_bytes(), b"\xff"].concat()), escaped + "\\xff");
+            }
+        }
     }
 
     #[test]

@@ -14,7 +14,10 @@
 mod header;
 mod rows;
 
-use std::io::{self, Cursor, Read, Write};
+use std::{
+    borrow::Cow,
+    io::{self, Cursor, Read, Write},
+};
 
 use client::ExpiringPair;
 use csv::{Terminator, WriterBuilder};
@@ -27,6 +30,9 @@ pub(super) use rows::{Backslashes, Options};
 
 /// The number of leading bytes in which the header row must be.
 const HEAD_BYTES: u64 = 64 << 10;
+
+/// The writer searches the rest of a quoted cell each time that it has filled its buffer.
+const BUFFER_BYTES: usize = 1 << 20;
 
 const COLUMN_NAMES: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 
@@ -66,7 +72,10 @@ pub(super) struct Writer<W: Write>(csv::Writer<W>);
 
 impl<W: Write> Writer<W> {
     pub(super) fn new(out: W) -> io::Result<Writer<W>> {
-        let mut writer = WriterBuilder::new().terminator(Terminator::CRLF).from_writer(out);
+        let mut writer = WriterBuilder::new()
+            .terminator(Terminator::CRLF)
+            .buffer_capacity(BUFFER_BYTES)
+            .from_writer(out);
         writer.write_record(COLUMN_NAMES)?;
         Ok(Writer(writer))
     }
@@ -83,24 +92,28 @@ impl<W: Write> Writer<W> {
 
 /// Formats `bytes` as a CSV cell, escaped so that a spreadsheet does not evaluate it as a formula.
 fn cell(bytes: &[u8]) -> String {
-    escape(bytes).split(';').map(escape_formula).collect::<Vec<_>>().join(";")
+    let text = escape(bytes);
+    if text.split(';').all(|part| matches!(escape_formula(part), Cow::Borrowed(_))) {
+        return text;
+    }
+    text.split(';').map(escape_formula).collect::<Vec<_>>().join(";")
 }
 
-fn escape_formula(text: &str) -> String {
+fn escape_formula(text: &str) -> Cow<'_, str> {
     let (whitespace, rest) = text.split_at(text.len() - text.trim_start().len());
     let Some(first) = rest.chars().next().filter(|first| FORMULA_PREFIXES.contains(first)) else {
-        return text.to_owned();
+        return text.into();
     };
 
     let is_number = rest.bytes().all(|byte| byte.is_ascii_digit() || b"+-.".contains(&byte))
         && rest.parse::<f64>().is_ok();
     if is_number {
-        return text.to_owned();
+        return text.into();
     }
 
     let mut buffer = [0; 4];
     let escaped = first.encode_utf8(&mut buffer).bytes().map(|byte| format!("\\x{byte:02x}"));
-    whitespace.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]
+    (whitespace.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]).into()
 }
 
 #[cfg(test)]
