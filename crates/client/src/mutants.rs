@@ -14,7 +14,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The mutants of the change feed, here and in the `storage` crate. They need a run with feeds.
+/// The mutants of the change feed, here and in `storage` and `txn`. They need a run with feeds.
 pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_ignores_truncation", "a feed skips the entries that the log no longer has"),
     ("feed_skips_ancestors", "a feed misses the last writes before a split or a merge"),
@@ -27,6 +27,7 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_audit_misses_first_key", "a reset omits the first key of a range deletion"),
     ("feed_check_ignores_omitted_commits", "a cursor becomes quiet before it has all commits"),
     ("feed_cache_ignores_gap", "a feed skips the entries before a cached chunk"),
+    ("feed_summary_outlives_commit", "a scan skips a segment that has new versions"),
 ];
 
 /// The mutants of serializable transactions. They need a run with such transactions.

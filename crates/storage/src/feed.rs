@@ -2,7 +2,7 @@
 //!
 //! The Raft log names the changed keys, and a snapshot supplies their values. An entry that was
 //! rejected at apply time therefore only costs a lookup. If the log cannot serve a poll, the store
-//! scans the range.
+//! scans the range, except for the parts that have not changed since an earlier scan.
 
 mod audit;
 pub(crate) mod cache;
@@ -54,6 +54,7 @@ pub struct ChangeBudget {
 /// Reads one page for a poll.
 pub(crate) struct PageReader<'a> {
     pub(crate) snapshot: &'a dyn Snapshot,
+    pub(crate) summaries: &'a txn::SummaryView,
     pub(crate) log: &'a RaftLog,
     pub(crate) cache: &'a cache::LogCache,
     pub(crate) lineage: &'a lineage::Lineage,

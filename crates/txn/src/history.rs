@@ -25,10 +25,14 @@ use crate::{
     pipelined::CommitBounds,
     reader::{current_record, decode_key, decode_lock, load_value, user_key},
     resolved::lock_bound,
+    summaries::{SEGMENT_KEYS, Summary, SummaryView, Walk},
 };
 
 /// The number of a key's records that a scan steps over before it uses seeks.
 const STEPS_MAX: usize = 16;
+
+/// A page holds about this many segments or more. A segment that spans two pages gets no summary.
+const PAGE_SEGMENTS_MIN: u64 = 8;
 
 /// The maximum number of locks that one poll reports. With the largest keys, they fill one page.
 const LOCKS_MAX: usize = 256;
@@ -86,24 +90,45 @@ pub fn version_at(
 }
 
 /// Fills the empty `page` by scanning from the start of the polled range, and raises the floor of
-/// its position to the newest commit. Returns the number of records read.
+/// its position to the newest commit. Returns the number of records read. A run of segments that
+/// `summaries` shows to be unchanged counts as one record.
 ///
 /// A page ends between two keys. If its first key has too many versions, the page covers only that
 /// key and has a lower `until`.
 pub fn scan(
     snapshot: &dyn Snapshot,
+    summaries: &SummaryView,
     poll: &Poll,
     limits: Limits,
     page: &mut Page,
 ) -> Result<usize> {
-    let mut records = snapshot.scan(ColumnFamily::Write, &stored_range(&poll.range))?;
+    let stored = stored_range(&poll.range);
+    let mut records = snapshot.scan(ColumnFamily::Write, &stored)?;
     records.seek_to_first()?;
     page.scanned = Some(Digest::default());
 
+    let until = page.until;
+    let can_skip = |summary: &Summary| {
+        summary.is_unchanged(poll.since, until)
+            && summary.horizon >= poll.list_below
+            && !(poll.with_contents && summary.live_keys > 0)
+    };
+    let segment_keys = (limits.scan_records as u64 / PAGE_SEGMENTS_MIN).clamp(1, SEGMENT_KEYS);
+    let mut walk = Walk::new(summaries, until, segment_keys);
+
     let mut scan = Scan { snapshot, poll, limits, page, bytes: 0, records: 0 };
     while records.valid() {
-        let key = user_key(Cf::Write, split_write_key(records.key())?.0)?;
-        if scan.is_full() || !scan.add_key(&mut *records, &key)? {
+        if scan.is_full() {
+            scan.page.next_key = Some(decode_key(Cf::Write, split_write_key(records.key())?.0)?);
+            break;
+        }
+        if let Some(summary) = walk.skip(&mut *records, &stored.end, can_skip)? {
+            scan.add_unchanged(summary);
+            continue;
+        }
+
+        let key = user_key(Cf::Write, walk.encoded_key())?;
+        if !scan.add_key(&mut *records, &key)? {
             scan.page.next_key = Some(key.user().clone());
             break;
         }
@@ -186,7 +211,15 @@ impl Scan<'_> {
         self.bytes >= self.limits.page_bytes || self.records >= self.limits.scan_records
     }
 
-    /// Adds the key whose newest record `records` is at. Returns false if the key does not fit.
+    fn add_unchanged(&mut self, summary: Summary) {
+        let page = &mut *self.page;
+        page.scanned = page.scanned.map(|digest| digest + summary.digest);
+        page.horizon = page.horizon.min(summary.horizon);
+        page.position.floor = page.position.floor.max(summary.from);
+        self.records += 1;
+    }
+
+    /// Adds `key`, whose changes `records` has not passed yet. Returns false if it does not fit.
     fn add_key(&mut self, records: &mut dyn Iter, key: &Key) -> Result<bool> {
         let is_first = self.records == 0;
         let History { newest_ts, base, later } =
@@ -343,13 +376,22 @@ fn load_change(snapshot: &dyn Snapshot, key: &Key, version: &Version) -> Result<
     Ok(change)
 }
 
-/// Returns a visible version's part of the digest. Saved cursors depend on this function.
+/// Returns a visible version's part of the digest.
 fn hash(key: &Key, version: Option<&Version>) -> Digest {
     match version {
         Some(Version { ts, put: Some(put) }) => {
-            let parts = [&key.user()[..], &ts.0.to_be_bytes(), &put.start_ts.0.to_be_bytes()];
-            Digest(xxh3_128(&parts.concat()))
+            let mut buffer = Vec::with_capacity(key.user().len() + 2 * size_of::<TimeStamp>());
+            buffer.extend_from_slice(key.user());
+            put_hash(&mut buffer, *ts, put.start_ts)
         }
         _ => Digest::default(),
     }
+}
+
+/// Hashes a put that is visible from `ts`, by appending to its user key. Saved cursors and resume
+/// tokens depend on this function.
+pub(crate) fn put_hash(key: &mut Vec<u8>, ts: TimeStamp, start_ts: TimeStamp) -> Digest {
+    key.extend_from_slice(&ts.0.to_be_bytes());
+    key.extend_from_slice(&start_ts.0.to_be_bytes());
+    Digest(xxh3_128(key))
 }

@@ -1,20 +1,23 @@
 //! Lists the keys that were written between two timestamps, for incremental backups.
 //!
 //! Only keys are listed. The caller fetches their values with a read at the later timestamp, which
-//! checks locks. An expiry counts as a deletion at the deadline.
+//! checks locks. An expiry counts as a deletion at the deadline. The [summaries](crate::Summaries) of
+//! earlier scans supply the number of keys in unchanged segments.
 
 use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, Deadline, KeyRange, TimeStamp, key::successor};
 
 use crate::{
-    cursor::{is_at, replace, skip_versions, split_write_key, view},
+    cursor::{is_at, pass_non_changes, replace, skip_versions, split_write_key, view},
     error::Result,
     layout,
     lock::LockKind,
     reader::{decode_key, decode_lock},
+    summaries::{SEGMENT_KEYS, Summary, SummaryView, Walk},
 };
 
-/// A page ends after this many keys, even if none of them has changed.
+/// A page ends after this many keys, even if none of them has changed. A run of skipped segments
+/// counts as one key.
 const PAGE_KEYS_MAX: usize = 16_384;
 
 /// One page of the keys that changed between two timestamps.
@@ -37,6 +40,7 @@ pub struct Written {
 /// Returns an error if the engine fails or a record is corrupt.
 pub fn written(
     snapshot: &dyn Snapshot,
+    summaries: &SummaryView,
     range: &KeyRange,
     since: TimeStamp,
     until: TimeStamp,
@@ -52,6 +56,10 @@ pub fn written(
 
     locks.seek_to_first()?;
     records.seek_to_first()?;
+    let can_skip = |summary: &Summary| {
+        summary.is_unchanged(since, until) && summary.ingested_by.is_none_or(|ts| ts < since)
+    };
+    let mut walk = Walk::new(summaries, until, SEGMENT_KEYS);
     let mut key = Vec::new();
     let mut visited = 0;
     while locks.valid() || records.valid() {
@@ -68,6 +76,16 @@ pub fn written(
         if visited > PAGE_KEYS_MAX {
             found.next = Some(decode_key(Cf::Write, &key)?);
             break;
+        }
+
+        // Summaries say nothing about locks, so the walk stops at each locked key.
+        if is_at(&*records, &key) {
+            let end = if locks.valid() { locks.key() } else { &stored.end[..] };
+            let skipped = walk.skip(&mut *records, end, |it| !is_lock_next && can_skip(it))?;
+            if let Some(summary) = skipped {
+                found.others += summary.live_keys;
+                continue;
+            }
         }
 
         // A key counts as written if its lock may commit by `until`, or if it changed after
@@ -104,22 +122,23 @@ pub fn written(
 
 /// Finds the newest put or delete of `key` at or below `until`. Returns the lowest timestamp from
 /// which every read has had the same result, and whether the key exists. If the key has write
-/// records, the iterator must be on the newest of them.
+/// records, the iterator must not have passed a put or a delete among them.
 fn latest_change(
     records: &mut dyn Iter,
     key: &[u8],
     until: TimeStamp,
 ) -> Result<Option<(TimeStamp, bool)>> {
-    while is_at(records, key) {
-        let (_, commit_ts) = split_write_key(records.key())?;
-        let write = view(records)?;
-        if commit_ts <= until && write.is_change() {
-            let ingested = write.ingested_by.map(|ts| TimeStamp(ts.0.saturating_add(1)));
-            let expired = write.deadline.map(Deadline::ts).filter(|ts| *ts <= until);
-            let visible_at = commit_ts.max(ingested.max(expired).unwrap_or_default());
-            return Ok(Some((visible_at, write.is_live_at(until))));
+    while let Some(commit_ts) = pass_non_changes(records, key)? {
+        if commit_ts > until {
+            records.seek(&engine::versioned(key, layout::version(until)))?;
+            continue;
         }
-        records.next()?;
+
+        let write = view(records)?;
+        let ingested = write.ingested_by.map(|ts| TimeStamp(ts.0.saturating_add(1)));
+        let expired = write.deadline.map(Deadline::ts).filter(|ts| *ts <= until);
+        let visible_at = commit_ts.max(ingested.max(expired).unwrap_or_default());
+        return Ok(Some((visible_at, write.is_live_at(until))));
     }
     Ok(None)
 }

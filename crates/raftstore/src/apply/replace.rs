@@ -196,7 +196,8 @@ impl<M: StateMachine> Applier<M> {
     /// Deletes the data in `range` on the applier's own thread.
     pub(crate) fn clear(&mut self, range: &KeyRange) -> Result<()> {
         self.flush()?;
-        clear(&*self.engine, range)
+        clear(&*self.engine, range)?;
+        self.reload(range)
     }
 
     /// Queues a job. The driver gets it only after the pending batch has been written.

@@ -104,7 +104,7 @@ impl PageReader<'_> {
         if let Some(end) = &page.next_key {
             poll.range.end = end.clone();
         }
-        history::scan(self.snapshot, &poll, self.budget.limits, page)
+        history::scan(self.snapshot, self.summaries, &poll, self.budget.limits, page)
     }
 
     /// Returns true if the snapshot lacks the record of one of `commits`. A read would also miss an

@@ -58,6 +58,7 @@ impl Storage {
         let spawned = runtime::task::spawn("destroy-range", move || {
             let is_negligible = storage.is_negligible(&range);
             let deleted = delete(storage.inner().replicated().engine(), &range);
+            storage.inner().replicated().summaries.on_replaced(&range);
             storage.mark_destroyed(&range);
             drop(running);
             if !is_negligible {

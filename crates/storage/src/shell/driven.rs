@@ -28,6 +28,7 @@ pub struct Driven {
     pub(super) fences: FenceIndex,
     pub(super) consistency: ConsistencyChecks,
     pub(super) empty_ranges: Arc<txn::EmptyRanges>,
+    pub(super) summaries: Arc<txn::Summaries>,
     pub(super) lineage: Arc<crate::feed::lineage::Lineage>,
     pub(super) concurrency: Arc<Concurrency>,
 }
@@ -66,6 +67,7 @@ impl Driven {
         let machine = CommandMachine::new(api, safe_point.clone(), fences.clone(), log.clone());
         let consistency = machine.consistency.clone();
         let empty_ranges = Arc::clone(&machine.empty_ranges);
+        let summaries = Arc::clone(&machine.summaries);
         let lineage = Arc::clone(&machine.lineage);
         let concurrency = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&concurrency));
@@ -77,6 +79,7 @@ impl Driven {
                 fences,
                 consistency,
                 empty_ranges,
+                summaries,
                 lineage,
                 concurrency,
             },

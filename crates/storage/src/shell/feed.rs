@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use engine::{Meter, Snapshot};
 use raftstore::state;
-use txn::{KeyError, Read, history};
+use txn::{KeyError, Read, SummaryView, history};
 use types::{
     ApiMode, KeyMode, KeyRange, Region, TimeStamp,
     changes::{Outcome, Page, Poll, Position},
@@ -53,6 +53,7 @@ pub struct ChangeView {
 #[derive(Clone, Debug)]
 struct Source {
     snapshot: Arc<dyn Snapshot>,
+    summaries: SummaryView,
     applied: Position,
     /// The snapshot has each commit up to this timestamp. In a fresh poll, a commit may still be a
     /// lock.
@@ -70,6 +71,7 @@ impl Storage {
         let stored = self.polled_range(key_mode, poll, &region)?;
         self.hold_log();
 
+        let summaries = self.summaries();
         let versions = self.data_version_reader(region.id);
         let is_marked = self.await_markers(&region).await?;
 
@@ -84,12 +86,17 @@ impl Storage {
                 .inspect_err(|error| self.inner().on_engine_error(error))?;
             source = applied
                 .filter(|applied| poll.is_fresh || !is_behind(*applied, poll))
-                .map(|applied| Source { snapshot, applied, until });
+                .map(|applied| Source { snapshot, summaries, applied, until });
         }
 
         // The cluster's first write can pin the key mode at any time before the snapshot.
         self.check_feed_mode(key_mode)?;
         Ok(ChangeView { storage: self.clone(), key_mode, stored, source })
+    }
+
+    /// Returns the summaries of unchanged keys, for a snapshot that the caller takes afterwards.
+    pub fn summaries(&self) -> SummaryView {
+        self.inner().replicated().summaries.view()
     }
 
     /// Returns the work done for change feeds since the store was opened.
@@ -268,6 +275,7 @@ impl ChangeView {
         let inner = self.storage.inner();
         let reader = PageReader {
             snapshot,
+            summaries: &source.summaries,
             log: inner.replicated().log(),
             cache: &self.storage.feeds().cache,
             lineage: &inner.replicated().lineage,

@@ -225,6 +225,7 @@ pub(super) struct Replicated {
     pub(super) consistency: ConsistencyChecks,
     pub(super) empty_ranges: Arc<txn::EmptyRanges>,
     pub(super) destroys: Arc<Destroys>,
+    pub(super) summaries: Arc<txn::Summaries>,
     pub(super) feeds: Feeds,
     pub(super) lineage: Arc<Lineage>,
     log: RaftLog,
@@ -275,6 +276,7 @@ impl Replicated {
         let api = machine.api;
         let consistency = machine.consistency.clone();
         let empty_ranges = Arc::clone(&machine.empty_ranges);
+        let summaries = Arc::clone(&machine.summaries);
         let lineage = Arc::clone(&machine.lineage);
         let parts = Parts {
             engine: Arc::clone(&engine),
@@ -307,6 +309,7 @@ impl Replicated {
             consistency,
             empty_ranges,
             destroys: Arc::default(),
+            summaries,
             feeds: Feeds::default(),
             lineage,
             log,
@@ -324,7 +327,8 @@ impl Replicated {
         (key_mode, has_pinner): (KeyModeCell, bool),
         driven: super::Driven,
     ) -> Replicated {
-        let super::Driven { handle, log, consistency, empty_ranges, lineage, .. } = driven;
+        let super::Driven { handle, log, consistency, empty_ranges, summaries, lineage, .. } =
+            driven;
         let handle = RaftHandle(handle);
         let shell = Mutex::new(None);
         let key_mode = Arc::new(key_mode);
@@ -338,6 +342,7 @@ impl Replicated {
             consistency,
             empty_ranges,
             destroys: Arc::default(),
+            summaries,
             feeds: Feeds::default(),
             lineage,
             log,

@@ -1,6 +1,7 @@
 //! Tests of the pages that a store returns to a change feed.
 
 mod expiry;
+mod summaries;
 
 use std::{
     pin::pin,

@@ -34,13 +34,13 @@ impl TxnExport for TxnExportService {
         let range = KeyRange { start: start_key, end: end_key };
         let target = ReadTarget::Range(&range);
         let requested = range.clone();
-        let read = move |_: &ReadBudget<'_>,
-                         _: &Read<'_>,
-                         snapshot: &dyn Snapshot,
-                         region: &Region| {
-            let range = requested.intersect(&storage::user_range(region));
-            txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS_PER_RESPONSE)
-        };
+        let summaries = kv.storage().summaries();
+        let read =
+            move |_: &ReadBudget<'_>, _: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
+                let range = requested.intersect(&storage::user_range(region));
+                let [since, until] = [since, until].map(TimeStamp);
+                txn::written(snapshot, &summaries, &range, since, until, KEYS_PER_RESPONSE)
+            };
 
         // Run the scan as a read at `until`. Any transaction that can still commit at or below
         // `until` then already has its locks in the snapshot.
