@@ -4,6 +4,9 @@
 //! bounded, and drops its latest deadlines first. A cursor's *horizon* is the earliest deadline that
 //! the table may lack for it. The cursor needs one scan to pass its horizon, which refills the table.
 //!
+//! Other scans list deadlines only if the table has some for their range. A feed thus starts with just
+//! its horizons, which a store knows without reading the unchanged keys.
+//!
 //! Invariant: if a key is live at its cursor's `since`, and its deadline is below that cursor's
 //! horizon, the table has that deadline. Any other entry only costs the store a lookup.
 
@@ -62,8 +65,11 @@ impl Feed {
             return;
         }
 
-        poll.list_below = self.deadlines.admits_below();
-        if let Some(due) = self.due_keys(&self.slots[start].cursor, poll.until_max) {
+        let cursor = &self.slots[start].cursor;
+        if cursor.horizon <= poll.until_max || self.deadlines.has_any(&cursor.range) {
+            poll.list_below = self.deadlines.admits_below();
+        }
+        if let Some(due) = self.due_keys(cursor, poll.until_max) {
             poll.due = due;
             return;
         }

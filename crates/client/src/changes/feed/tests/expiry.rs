@@ -14,6 +14,7 @@ pub(super) struct Keys {
     /// The keys that were renewed, in the order of the log.
     log: Vec<Bytes>,
     scans: u64,
+    listed: u64,
     /// The deleted keys, each with the delay of its event.
     deleted: BTreeMap<Bytes, Duration>,
 }
@@ -49,6 +50,7 @@ impl Keys {
                 deletion.commit_ts = ts;
                 page.changes.push(deletion);
             } else if ts > page.until && ts < poll.list_below {
+                self.listed += u64::from(from_log.is_none());
                 page.expiries.push(Expiry { key: key.clone(), ts });
             } else if ts > page.until {
                 page.horizon = page.horizon.min(ts);
@@ -98,8 +100,11 @@ fn expire_all(mock: &mut Mock) {
 fn idle_watch_polls_only_at_a_deadline() {
     let mut mock = start([4_567, 60_000].into_iter());
     assert_eq!(mock.round(), Cost { checks: 1, ..Cost::default() });
+    assert_eq!((mock.keys.scans, mock.keys.listed), (1, 0));
+
+    // The scan at the first deadline lists the second one.
     expire_all(&mut mock);
-    assert_eq!(mock.keys.scans, 1);
+    assert_eq!((mock.keys.scans, mock.keys.listed), (2, 1));
 }
 
 #[test]
@@ -108,7 +113,7 @@ fn steady_expiry_costs_one_scan_per_table_in_any_key_order() {
     for order in orders {
         let mut mock = start((0..1000).map(|n| 2_000 + 50 * order(n)));
         expire_all(&mut mock);
-        assert!((9..=11).contains(&mock.keys.scans), "{}", mock.keys.scans);
+        assert!((10..=12).contains(&mock.keys.scans), "{}", mock.keys.scans);
     }
 }
 
@@ -120,7 +125,7 @@ fn keys_that_share_a_deadline_cost_one_scan() {
 }
 
 #[test]
-fn renewed_keys_cost_no_scan() {
+fn renewed_keys_cost_one_scan_at_their_first_deadline() {
     let mut mock = start(std::iter::repeat_n(5_000, 90));
     for _ in 0..50 {
         let renewed = Deadline::after(mock.feed.checkpoint, Duration::from_secs(3)).unwrap();
@@ -133,7 +138,7 @@ fn renewed_keys_cost_no_scan() {
     assert!(mock.keys.deleted.is_empty());
 
     expire_all(&mut mock);
-    assert_eq!(mock.keys.scans, 1);
+    assert_eq!(mock.keys.scans, 2);
 }
 
 #[test]
@@ -147,8 +152,10 @@ fn saved_cursor_starts_with_a_scan_only_if_its_range_has_deadlines() {
     };
 
     resume(&mut mock);
+    assert_eq!(mock.keys.scans, 2);
+
     expire_all(&mut mock);
-    assert_eq!(mock.keys.scans, 2);
+    let scans = mock.keys.scans;
     resume(&mut mock);
-    assert_eq!(mock.keys.scans, 2);
+    assert_eq!(mock.keys.scans, scans);
 }
