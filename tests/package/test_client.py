@@ -212,6 +212,19 @@ def test_watch_token_resumes_before_the_first_checkpoint(client):
             assert resumed_keys(snapshot) == [b"a", b"b"]
 
 
+def test_closed_watch_drops_its_backlog(connect, tinykv_client):
+    with tinykv_client.transaction() as txn:
+        for key in "abc":
+            txn.put(key, "1")
+
+    for closes_client in (False, True):
+        client = connect()
+        watch = client.watch(snapshot=True)
+        assert next(event for event in watch if isinstance(event, Put)).key == b"a"
+        (client if closes_client else watch).close()
+        assert list(watch) == []
+
+
 def test_raw_watch_starts_with_a_snapshot(client):
     client.raw.put("a", "1")
     events = list(client.raw.watch(snapshot=True, once=True))

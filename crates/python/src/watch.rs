@@ -6,6 +6,8 @@ use client::{WatchEvent, WatchOptions, WatchStart};
 use pyo3::{
     exceptions::{PyTimeoutError, PyValueError},
     prelude::*,
+    sync::PyOnceLock,
+    types::PyType,
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -86,6 +88,16 @@ impl Watch {
         }))
     }
 
+    /// Returns the next event if it has already arrived. This costs far less than a [`Call`].
+    fn try_next(&self) -> PyResult<Option<Event>> {
+        let Shared { watch, is_closed } = self.0.get()?;
+        if *is_closed.borrow() || watch.cluster.check_open().is_err() {
+            return Ok(None);
+        }
+        let Ok(mut slot) = watch.slot.try_write() else { return Ok(None) };
+        Ok(slot.as_mut().and_then(|open| open.get_mut().try_next()).map(Event))
+    }
+
     fn close(&self) {
         if let Ok(shared) = self.0.get() {
             shared.is_closed.send_replace(true);
@@ -102,22 +114,25 @@ impl<'py> IntoPyObject<'py> for Event {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        let types = py.import("tinykv._types")?;
+        static PUT: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+        static DELETE: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+        const TYPES: &str = "tinykv._types";
+
         match self.0 {
             WatchEvent::Put { key, value, commit_ts, expire_at_ms, .. } => {
                 let fields = (Data(key), Data(value), commit_ts.map(|ts| ts.0), expire_at_ms);
-                types.call_method1("Put", fields)
+                PUT.import(py, TYPES, "Put")?.call1(fields)
             }
             WatchEvent::Delete { key, commit_ts, .. } => {
-                types.call_method1("Delete", (Data(key), commit_ts.map(|ts| ts.0)))
+                DELETE.import(py, TYPES, "Delete")?.call1((Data(key), commit_ts.map(|ts| ts.0)))
             }
             WatchEvent::Reset(range) => {
                 let end = Some(range.end).filter(|end| !end.is_empty());
-                types.call_method1("Reset", (Data(range.start), end.map(Data)))
+                py.import(TYPES)?.call_method1("Reset", (Data(range.start), end.map(Data)))
             }
-            WatchEvent::Checkpoint(token) => {
-                types.call_method1("Checkpoint", (token.to_string(), token.timestamp().0))
-            }
+            WatchEvent::Checkpoint(token) => py
+                .import(TYPES)?
+                .call_method1("Checkpoint", (token.to_string(), token.timestamp().0)),
             _ => Err(rejected("the watch has an unknown event", "report a bug")),
         }
     }

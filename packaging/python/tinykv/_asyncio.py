@@ -17,7 +17,7 @@ from ._arguments import (
     watched,
 )
 from ._errors import UnavailableError
-from ._loop import run
+from ._loop import CALLS_PER_TURN, run
 from ._session import INTERRUPTIONS, WATCH_RETRY_SECONDS, log, new_connection, on_released
 from ._types import (
     TLS,
@@ -369,6 +369,7 @@ class AsyncWatch(AsyncIterator[Event]):
 
     def __init__(self, native: _native.Watch, token: str) -> None:
         self._native = native
+        self._polls = 0
         self.token = token
 
     async def poll(self, timeout: Seconds | None) -> Event | None:
@@ -376,7 +377,12 @@ class AsyncWatch(AsyncIterator[Event]):
 
         Raises TimeoutError after `timeout`, and UnavailableError in an outage. No event is lost.
         """
-        event = await run(self._native.next(timeout))
+        # A backlog must not starve the other tasks.
+        self._polls += 1
+        if self._polls % CALLS_PER_TURN == 0:
+            await asyncio.sleep(0)
+
+        event = self._native.try_next() or await run(self._native.next(timeout))
         if isinstance(event, Checkpoint):
             self.token = event.token
         return event

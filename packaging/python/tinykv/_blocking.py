@@ -367,7 +367,7 @@ class Watch(Iterator[Event]):
 
         Raises TimeoutError after `timeout`, and UnavailableError in an outage. No event is lost.
         """
-        event = self._native.next(timeout).wait()
+        event = self._native.try_next() or self._native.next(timeout).wait()
         if isinstance(event, Checkpoint):
             self.token = event.token
         return event

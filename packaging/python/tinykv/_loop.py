@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # The number of calls after which other tasks get a turn, even if no call has had to wait.
-_CALLS_PER_TURN = 256
+CALLS_PER_TURN = 256
 
 
 class _Waiters:
@@ -49,13 +49,13 @@ async def run(call: Call[T]) -> T:
         waiters = _WAITERS[loop] = _Waiters(loop)
 
     waiters.calls += 1
-    if waiters.calls == _CALLS_PER_TURN:
+    if waiters.calls == CALLS_PER_TURN:
         loop.call_soon(waiters.start_turn)
 
     try:
         # A cancellation after the call would lose its result. All later calls of this turn yield
         # too, so that they keep their order.
-        if waiters.calls >= _CALLS_PER_TURN:
+        if waiters.calls >= CALLS_PER_TURN:
             await asyncio.sleep(0)
 
         while (result := call.poll(waiters.wakeups, id(call))) is None:
