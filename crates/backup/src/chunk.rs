@@ -143,7 +143,7 @@ pub(crate) fn check_storable(key_set: KeySet, pair: &ExpiringPair) -> crate::Res
 
 /// Appends a pair to the contents of a chunk.
 pub(crate) fn put_pair(contents: &mut Vec<u8>, pair: &ExpiringPair) {
-    let mut writer = Writer::new();
+    let mut writer = Writer::with_capacity(encoded_len(pair) as usize);
     writer.bytes(&pair.key).bytes(&pair.value).u64(pair.expire_at_ms.unwrap_or(0));
     contents.append(&mut writer.finish());
 }
