@@ -10,6 +10,8 @@
 //! Therefore, either the chosen timestamp is above the read timestamp, or the reader sees the lock
 //! in the table or in the snapshot.
 //!
+//! The keys of a large 1PC share one lock, which is published once all keys have been checked.
+//!
 //! An ingest chooses its ingest timestamp in the same way. It has thousands of keys, so it locks
 //! their range instead. Only reads that depend on the ingest timestamp check such locks.
 
@@ -40,6 +42,8 @@ pub struct Concurrency {
 struct Shared {
     max_ts: TimeStamp,
     locks: BTreeMap<Bytes, (Key, Box<Lock>)>,
+    /// The sorted keys of each large 1PC and their lock, by their first encoded key.
+    batches: BTreeMap<Bytes, (Vec<Key>, Lock)>,
     /// The ingests that are not yet applied, by their first encoded key.
     ingests: BTreeMap<Bytes, PendingIngest>,
 }
@@ -79,6 +83,11 @@ impl Concurrency {
         let shared = self.shared.lock();
         shared.check_ingests(read, |ingested| ingested.contains(key))?;
 
+        for (keys, lock) in shared.batches.values() {
+            if let Ok(index) = keys.binary_search_by(|locked| locked.user().cmp(key)) {
+                check_memory_lock(&keys[index], lock, read)?;
+            }
+        }
         if shared.locks.is_empty() {
             return Ok(());
         }
@@ -88,7 +97,7 @@ impl Concurrency {
         }
     }
 
-    /// Like [`check_key`](Concurrency::check_key), but for a range of user keys. Reports the first
+    /// Like [`check_key`](Concurrency::check_key), but for a range of user keys. Reports one
     /// blocking lock.
     pub fn check_range(&self, range: &KeyRange, read: &Read<'_>) -> Result<(), KeyError> {
         self.check_ranges(std::slice::from_ref(range), read)
@@ -100,7 +109,7 @@ impl Concurrency {
         let shared = self.shared.lock();
         shared
             .check_ingests(read, |ingested| ranges.iter().any(|range| range.overlaps(ingested)))?;
-        if shared.locks.is_empty() {
+        if shared.len() == 0 {
             return Ok(());
         }
         drop(shared);
@@ -134,7 +143,7 @@ impl Concurrency {
         Ok(())
     }
 
-    /// Returns a `Locked` error for the first in-memory lock in the user key range `range` whose
+    /// Returns a `Locked` error for an in-memory lock in the user key range `range` whose
     /// start timestamp is at most `max_version`. A lock scan uses this check to avoid missing locks
     /// that are not yet applied.
     pub fn check_no_lock(&self, range: &KeyRange, max_version: TimeStamp) -> Result<(), KeyError> {
@@ -157,6 +166,12 @@ impl Concurrency {
         for (key, (_, lock)) in inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts) {
             let until = not_committed_until(lock.start_ts, lock.min_commit_ts);
             pending.push((KeyRange::point(key), until));
+        }
+
+        for (keys, lock) in shared.batches.values().filter(|(_, lock)| lock.min_commit_ts <= ts) {
+            let until = not_committed_until(lock.start_ts, lock.min_commit_ts);
+            let inside = keys.iter().map(Key::encoded).filter(|key| range.contains(key));
+            pending.extend(inside.map(|key| (KeyRange::point(key), until)));
         }
 
         for ingest in shared.ingests.values().filter(|ingest| ingest.ingest_ts <= ts) {
@@ -184,6 +199,22 @@ impl Concurrency {
         Ok(lock)
     }
 
+    /// Like [`publish`](Concurrency::publish), with one lock for all of the sorted `keys`. Releasing
+    /// the first key releases all of them.
+    pub(crate) fn publish_batch<E>(
+        &self,
+        keys: Vec<Key>,
+        choose: impl FnOnce(TimeStamp) -> Result<Lock, E>,
+    ) -> Result<Lock, E> {
+        debug_assert!(keys.is_sorted(), "readers search the keys of a batch");
+        let first = keys.first().expect("a batch should have a key").encoded().clone();
+
+        let mut shared = self.shared.lock();
+        let lock = choose(shared.max_ts)?;
+        shared.batches.insert(first, (keys, lock.clone()));
+        Ok(lock)
+    }
+
     /// Locks the keys from `first` to the user key `last` for an ingest. Returns the ingest
     /// timestamp, which is at least `min_ts` and above every earlier read. The caller must hold the
     /// latch of `first`, and must later [`release`](Concurrency::release) that key.
@@ -205,18 +236,19 @@ impl Concurrency {
         let mut shared = self.shared.lock();
         for key in keys {
             shared.locks.remove(key);
+            shared.batches.remove(key);
             shared.ingests.remove(key);
         }
     }
 
     /// Returns the number of in-memory locks.
     pub fn len(&self) -> usize {
-        self.shared.lock().locks.len()
+        self.shared.lock().len()
     }
 
     /// Returns true if there are no in-memory locks.
     pub fn is_empty(&self) -> bool {
-        self.shared.lock().locks.is_empty()
+        self.len() == 0
     }
 
     /// Checks that each in-memory lock is indexed by its key and belongs to a running command.
@@ -224,9 +256,10 @@ impl Concurrency {
     pub fn check_invariants(&self, latches: &Latches) -> Result<(), String> {
         let shared = self.shared.lock();
         let locks = shared.locks.iter().map(|(encoded, (key, _))| (encoded, key.user()));
+        let batches = shared.batches.iter().map(|(encoded, (keys, _))| (encoded, keys[0].user()));
         let ingests = shared.ingests.iter().map(|(encoded, ingest)| (encoded, &ingest.range.start));
 
-        for (encoded, key) in locks.chain(ingests) {
+        for (encoded, key) in locks.chain(batches).chain(ingests) {
             if Key::new(key.clone()).encoded() != encoded {
                 return Err(format!("in-memory lock {key:?} is indexed by {encoded:?}"));
             }
@@ -240,6 +273,10 @@ impl Concurrency {
 }
 
 impl Shared {
+    fn len(&self) -> usize {
+        self.locks.len() + self.batches.values().map(|(keys, _)| keys.len()).sum::<usize>()
+    }
+
     /// Returns a `Locked` error if `read` must see an ingest that is not yet applied. `is_read` says
     /// whether the read accesses a range. The error names a key that the ingest has latched.
     fn check_ingests(
@@ -262,13 +299,16 @@ impl Shared {
         Ok(())
     }
 
-    fn in_range(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, &Lock)> {
-        let stored = crate::layout::stored_range(range);
-        let range = range.clone();
-        self.locks
-            .range((Bound::Included(stored.start), Bound::Unbounded))
-            .map(|(_, (key, lock))| (key, &**lock))
-            .take_while(move |(key, _)| range.end.is_empty() || key.user() < &range.end)
+    /// Returns the locks in the user key range `range`.
+    fn in_range<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (&'a Key, &'a Lock)> {
+        let is_inside = |(key, _): &(&Key, &Lock)| range.contains(key.user());
+        let start = crate::layout::stored_range(range).start;
+        let singles = self.locks.range(start..).map(|(_, (key, lock))| (key, &**lock));
+        let batches = self.batches.values().flat_map(move |(keys, lock)| {
+            let first = keys.partition_point(|key| *key.user() < range.start);
+            keys[first..].iter().map(move |key| (key, lock)).take_while(is_inside)
+        });
+        singles.take_while(is_inside).chain(batches)
     }
 }
 

@@ -82,8 +82,8 @@ pub enum AssertionLevel {
     /// Checks no assertions.
     #[default]
     Off,
-    /// Checks assertions only on keys that also get a write conflict check, which needs no extra
-    /// reads.
+    /// Checks assertions only on keys whose newest record the prewrite reads anyway: those with a
+    /// write conflict check, and those whose pessimistic lock was lost.
     Fast,
     /// Checks all assertions.
     Strict,
@@ -358,6 +358,8 @@ struct Attempt<'a> {
     /// The keys to commit with 1PC. Each entry has the key, its lock, and whether a pessimistic
     /// lock must be removed.
     one_phase: Vec<(Key, Lock, bool)>,
+    /// Whether those keys share one in-memory lock.
+    is_batch: bool,
 }
 
 impl<'a> Attempt<'a> {
@@ -379,6 +381,7 @@ impl<'a> Attempt<'a> {
             memory_lock_keys: Vec::new(),
             commit_ts: TimeStamp::ZERO,
             one_phase: Vec::new(),
+            is_batch: false,
         }
     }
 
@@ -389,6 +392,8 @@ impl<'a> Attempt<'a> {
         if !mutations.is_sorted_by(|a, b| a.key < b.key) {
             last_index.extend(mutations.iter().map(|mutation| &mutation.key).zip(0..));
         }
+
+        self.is_batch = last_index.is_empty() && self.may_share_memory_lock();
 
         for (index, mutation) in mutations.iter().enumerate() {
             // If a key appears more than once, its last mutation wins.
@@ -430,6 +435,15 @@ impl<'a> Attempt<'a> {
 
         if let Some(error) = self.assertion.take() {
             return Err(error.into());
+        }
+
+        if self.is_batch {
+            if !self.locked.is_empty() {
+                return Ok(AttemptOutcome::Prewritten);
+            }
+            if self.publish_batch().is_none() {
+                return Ok(AttemptOutcome::FallBack);
+            }
         }
 
         if self.mode != Mode::TwoPhase && self.commit_ts == TimeStamp::ZERO {

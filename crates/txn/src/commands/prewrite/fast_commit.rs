@@ -7,20 +7,69 @@
 //! transaction may write different lock types. A request that prewrites a shared lock also falls
 //! back.
 
-use types::{TimeStamp, marks::mutant};
+use types::{
+    TimeStamp,
+    marks::{buggify, mutant},
+};
 
-use super::{Attempt, Mode};
+use super::{Attempt, Mode, MutationOp};
 use crate::{
     error::{Error, KeyError, Result},
     layout::Key,
-    lock::Lock,
+    lock::{Lock, LockKind},
     write::Write,
 };
 
+/// From this many keys, a 1PC has one in-memory lock. Every read searches each such lock, so small
+/// transactions, of which many are in flight, have one per key.
+const BATCH_KEYS_MIN: usize = 128;
+
 impl Attempt<'_> {
+    /// Returns whether the request is a large 1PC whose locks would all block readers alike. Its
+    /// conflict checks must also detect a retry after the commit.
+    pub(super) fn may_share_memory_lock(&self) -> bool {
+        let request = self.request;
+        let changes_value =
+            |op| matches!(op, MutationOp::Put | MutationOp::Del | MutationOp::Insert);
+        self.mode == Mode::OnePhase
+            && !request.is_pessimistic()
+            && !request.skip_constraint_check
+            && (request.mutations.len() >= BATCH_KEYS_MIN
+                || buggify!("txn: a small 1PC is a batch"))
+            && !request.mutations.is_empty()
+            && request.mutations.iter().all(|mutation| changes_value(mutation.op))
+    }
+
+    /// Chooses the commit timestamp of all checked keys, and shows their lock to readers in one atomic
+    /// step. Returns `None` if the timestamp would be too large.
+    pub(super) fn publish_batch(&mut self) -> Option<()> {
+        let request = self.request;
+        let keys: Vec<Key> = self.one_phase.iter().map(|(key, ..)| key.clone()).collect();
+        let first = keys.first()?.encoded().clone();
+
+        let published = self.concurrency.publish_batch(keys, |max_ts| {
+            let min_commit_ts = self.earliest_commit_ts(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
+            if self.exceeds_max_commit_ts(min_commit_ts) {
+                return Err(());
+            }
+            let primary = request.primary.clone();
+            let lock = Lock::new(LockKind::Put, primary, request.start_ts, request.lock_ttl);
+            Ok(Lock { min_commit_ts, txn_size: request.txn_size, use_async_commit: true, ..lock })
+        });
+
+        self.commit_ts = published.ok()?.min_commit_ts;
+        self.memory_lock_keys.push(first);
+        Some(())
+    }
+
     /// Chooses `min_commit_ts` and shows the lock to readers in one atomic step. For 1PC, the lock
     /// is not written, but queued to be committed at the end of the attempt.
     pub(super) fn write_fast(&mut self, key: &Key, mut lock: Lock, was_locked: bool) -> Result<()> {
+        if self.is_batch {
+            self.one_phase.push((key.clone(), lock, was_locked));
+            return Ok(());
+        }
+
         lock.use_async_commit = true;
         if key.user() == &lock.primary {
             lock.secondaries = self.request.secondaries.clone();
