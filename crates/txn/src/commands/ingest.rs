@@ -40,7 +40,7 @@ impl Ingest {
         copies * (key::encoded_len(key_len) + VERSION_BYTES) + RECORD_BYTES + value_len
     }
 
-    /// Clears the [`LastChange`] pointers that would skip the new version of `key`. Returns the
+    /// Corrects the [`LastChange`] pointers that would skip the new version of `key`. Returns the
     /// record that is already stored at the commit timestamp, if any.
     fn prepare(
         &self,
@@ -58,8 +58,18 @@ impl Ingest {
             if lock.start_ts == self.commit_ts {
                 return Err(self.collision(key).into());
             }
-            if skips(lock.last_change) {
-                lock.last_change = LastChange::Unknown;
+
+            // Each holder of a shared lock has its own pointer.
+            let others = lock.sharing.iter_mut().flat_map(|sharing| &mut sharing.others);
+            let mut is_changed = false;
+            for pointer in others.map(|other| &mut other.last_change).chain([&mut lock.last_change])
+            {
+                if skips(*pointer) {
+                    *pointer = LastChange::Unknown;
+                    is_changed = true;
+                }
+            }
+            if is_changed {
                 changes.put_lock(key, &lock);
             }
         }
@@ -74,7 +84,8 @@ impl Ingest {
                 return Err(self.collision(key).into());
             }
             if skips(write.last_change) {
-                changes.put_write(key, ts, &Write { last_change: LastChange::Unknown, ..write });
+                let last_change = LastChange::At(self.commit_ts);
+                changes.put_write(key, ts, &Write { last_change, ..write });
             }
             at_most = TimeStamp(ts.0 - 1);
         }

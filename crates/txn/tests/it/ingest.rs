@@ -6,11 +6,14 @@ use engine::ColumnFamily;
 use proptest::prelude::*;
 use txn::{
     DuplicateScan, KeyError, LastChange, Lock, LockKind, Write, WriteKind, commands::Ingest,
-    write::INGEST_MARGIN, written,
+    shared::Sharing, write::INGEST_MARGIN, written,
 };
 use types::KeyRange;
 
-use crate::support::{Store, bytes, key_error, list, put_record, ts};
+use crate::{
+    support::{Store, bytes, key_error, list, put_record, ts},
+    written::no_summaries,
+};
 
 fn ingest(commit_ts: u64, received_ts: u64, pairs: &[(&str, Option<&str>)]) -> Ingest {
     let pairs = pairs.iter().map(|(key, value)| (bytes(key), value.map(bytes))).collect();
@@ -82,6 +85,25 @@ fn later_lock_records_do_not_hide_the_version() {
 }
 
 #[test]
+fn no_holder_of_a_shared_lock_hides_the_version() {
+    let shared = |pointers: [LastChange; 2]| {
+        let [first, second] = [0, 1].map(|n| Lock {
+            last_change: pointers[n],
+            ..Lock::new(LockKind::Pessimistic, "k", ts(30 + n as u64), 1)
+        });
+        Lock {
+            sharing: Some(Box::new(Sharing { others: vec![second], is_closed: false })),
+            ..first
+        }
+    };
+
+    let mut store = Store::new();
+    store.put_lock("k", &shared([LastChange::Unknown, LastChange::None]));
+    store.run(&ingest(20, 40, &[("k", Some("v"))])).unwrap();
+    assert_eq!(store.lock("k"), Some(shared([LastChange::Unknown; 2])));
+}
+
+#[test]
 fn bad_requests_are_rejected() {
     let mut store = Store::new();
     store.put_lock("locked", &Lock::new(LockKind::Put, "locked", ts(20), 1));
@@ -129,7 +151,9 @@ fn ingested_keys_are_listed_until_a_backup_has_seen_them() {
     let mut store = Store::new();
     store.run(&ingest(20, 40, &[("k", Some("v"))])).unwrap();
     let changed = |since| {
-        written(&*store.snapshot(), &KeyRange::all(), ts(since), ts(u64::MAX), 9).unwrap().keys
+        written(&*store.snapshot(), &no_summaries(), &KeyRange::all(), ts(since), ts(u64::MAX), 9)
+            .unwrap()
+            .keys
     };
     assert_eq!([changed(30), changed(40 + INGEST_MARGIN)], [list(["k"]), list(["k"])]);
     assert!(changed(41 + INGEST_MARGIN).is_empty());
@@ -166,7 +190,7 @@ proptest! {
                 store.run(&ingest(now - age * TICK, now, &[(&key, is_put.then_some(&value))])).unwrap();
                 continue;
             }
-            let changed = written(&*store.snapshot(), &KeyRange::all(), ts(backup_ts), ts(now), 9);
+            let changed = written(&*store.snapshot(), &no_summaries(), &KeyRange::all(), ts(backup_ts), ts(now), 9);
             for key in changed.unwrap().keys {
                 backup.insert(key.clone(), store.must_get(key, now));
             }
