@@ -12,9 +12,10 @@
 //! | `job` | None | Jobs with random IDs, all deleted |
 //! | `user` | Those of the inserts | Keys with random IDs, all deleted |
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use bench::clock;
 use types::KeyRange;
 
 use super::keys::{Keys, VALUE_BYTES};
@@ -34,14 +35,17 @@ const BATCH_KEYS: usize = 250;
 /// A transaction must commit before its keys expire, also on a busy machine.
 const TTL: Duration = Duration::from_secs(3);
 
+/// Covers the lag of the cluster's time, by which keys expire.
+const CLOCK_MARGIN: Duration = Duration::from_millis(500);
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Workload {
     Get,
     GetHot,
     Scan,
     Count,
-    /// Lists the keys of this kind.
-    List(&'static str),
+    ListDeleted,
+    ListExpired,
     Queue,
     RandomQueue,
     Insert,
@@ -58,8 +62,8 @@ pub(super) const WORKLOADS: [(&str, Workload); 13] = [
     ("get_hot", Workload::GetHot),
     ("scan", Workload::Scan),
     ("count", Workload::Count),
-    ("list_deleted", Workload::List("list")),
-    ("list_expired", Workload::List("session")),
+    ("list_deleted", Workload::ListDeleted),
+    ("list_expired", Workload::ListExpired),
     ("queue", Workload::Queue),
     ("random_queue", Workload::RandomQueue),
     ("insert", Workload::Insert),
@@ -75,7 +79,7 @@ pub(super) struct Sizes {
     rows: u64,
     /// The number of overwrites of the hot key, and of its rollbacks.
     hot_writes: u64,
-    /// The number of deleted or expired keys of each kind.
+    /// The number of deleted or expired keys of each kind that a round adds.
     dead: u64,
 }
 
@@ -84,7 +88,7 @@ impl Sizes {
         Sizes {
             rows: SCANNED.max(1000 / divisor),
             hot_writes: 1000_u64.div_ceil(divisor),
-            dead: 5000_u64.div_ceil(divisor),
+            dead: 2000_u64.div_ceil(divisor),
         }
     }
 }
@@ -96,12 +100,15 @@ pub(super) struct Worker {
     sizes: Sizes,
     /// The ID of the next job in `queue`.
     next_job: u64,
+    /// The time by which all keys with a TTL have expired.
+    expired_at: Instant,
     rng: fastrand::Rng,
 }
 
 impl Worker {
     pub(super) fn new(keys: Keys, number: u64, sizes: Sizes) -> Worker {
-        Worker { keys, number, sizes, next_job: 0, rng: fastrand::Rng::with_seed(number) }
+        let rng = fastrand::Rng::with_seed(number);
+        Worker { keys, number, sizes, next_job: 0, expired_at: clock::now(), rng }
     }
 
     /// Writes the live keys.
@@ -114,8 +121,8 @@ impl Worker {
         self.put_all(&keys, None).await
     }
 
-    /// Writes the history, which leaves the same keys alive.
-    pub(super) async fn age(&mut self) -> anyhow::Result<()> {
+    /// Writes the history of the rows and of the hot key.
+    pub(super) async fn overwrite_and_roll_back(&mut self) -> anyhow::Result<()> {
         let rows = self.rows();
         for _ in 0..OVERWRITES {
             self.put_all(&rows, None).await?;
@@ -133,17 +140,51 @@ impl Worker {
         for _ in 0..self.sizes.hot_writes {
             self.keys.roll_back(hot.clone()).await?;
         }
+        Ok(())
+    }
 
-        for kind in ["user", "list", "job", "queue"] {
-            let keys = Vec::from_iter((0..self.sizes.dead).map(|_| self.new_key(kind)));
-            self.put_all(&keys, None).await?;
-            for batch in keys.chunks(BATCH_KEYS) {
-                self.keys.delete(batch).await?;
+    /// Adds keys to `session` that soon expire.
+    pub(super) async fn add_expiring_keys(&mut self) -> anyhow::Result<()> {
+        let keys = Vec::from_iter((0..self.sizes.dead).map(|_| self.new_key("session")));
+        self.put_all(&keys, Some(TTL)).await?;
+        self.expired_at = clock::now() + TTL + CLOCK_MARGIN;
+        Ok(())
+    }
+
+    /// Adds the deleted keys that `workload` meets, or waits for the expired ones.
+    pub(super) async fn age_for(&mut self, workload: Workload) -> anyhow::Result<()> {
+        let kind = match workload {
+            Workload::ListDeleted => "list",
+            Workload::Queue => "queue",
+            Workload::RandomQueue => "job",
+            Workload::Insert => "user",
+            Workload::ListExpired => {
+                tokio::time::sleep_until(self.expired_at.into()).await;
+                return Ok(());
             }
-        }
+            _ => return Ok(()),
+        };
 
-        let sessions = Vec::from_iter((0..self.sizes.dead).map(|_| self.new_key("session")));
-        self.put_all(&sessions, Some(TTL)).await
+        let keys = Vec::from_iter((0..self.sizes.dead).map(|_| self.new_key(kind)));
+        self.put_all(&keys, None).await?;
+        for batch in keys.chunks(BATCH_KEYS) {
+            self.keys.delete(batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs operations until `end`, and returns their number.
+    pub(super) async fn run_until(
+        &mut self,
+        workload: Workload,
+        end: Instant,
+    ) -> anyhow::Result<u64> {
+        let mut operations = 0;
+        while clock::now() < end {
+            self.run(workload).await?;
+            operations += 1;
+        }
+        Ok(operations)
     }
 
     /// Runs one operation.
@@ -164,10 +205,8 @@ impl Worker {
                 let count = self.keys.count(self.range("row")).await?;
                 ensure!(count == self.sizes.rows, "counted {count} keys");
             }
-            Workload::List(kind) => {
-                let found = self.keys.scan(self.range(kind), SCANNED as usize).await?.len();
-                ensure!(found as u64 == LISTED, "listed {found} keys");
-            }
+            Workload::ListDeleted => self.list("list").await?,
+            Workload::ListExpired => self.list("session").await?,
             Workload::Queue => self.pass_job("queue").await?,
             Workload::RandomQueue => self.pass_job("job").await?,
             Workload::Insert => {
@@ -188,6 +227,12 @@ impl Worker {
                     .await?;
             }
         }
+        Ok(())
+    }
+
+    async fn list(&self, kind: &str) -> anyhow::Result<()> {
+        let found = self.keys.scan(self.range(kind), SCANNED as usize).await?.len();
+        ensure!(found as u64 == LISTED, "listed {found} keys");
         Ok(())
     }
 
@@ -228,12 +273,4 @@ impl Worker {
     fn range(&self, kind: &str) -> KeyRange {
         KeyRange::prefix(format!("{kind}/{}/", self.number))
     }
-}
-
-/// Waits until the keys of the history have expired.
-pub(super) async fn wait_for_expiry(keys: &Keys) -> anyhow::Result<()> {
-    tokio::time::sleep(TTL + Duration::from_secs(1)).await;
-    let count = keys.count(KeyRange::prefix("session/")).await?;
-    ensure!(count == CLIENTS * LISTED, "{count} keys remain after their TTL");
-    Ok(())
 }
