@@ -141,9 +141,12 @@ fn raw_scan_does_not_step_over_expired_keys_again() {
         };
         let first = |steps| {
             let view = store.release_and_wait(store.storage.view_by_index(&ctx)).unwrap();
-            let scan = RawScan { limit: 1, reverse, ..RawScan::default() };
-            let pairs = view.metered(&Meter::bounded(steps, |_| true)).raw_scan(&ctx, &scan);
-            pairs.ok().map(|pairs| pairs[0].key.clone())
+            let start = if reverse { key(1000) } else { key(0) };
+            let scan = RawScan { start, limit: 1, reverse, ..RawScan::default() };
+            match view.metered(&Meter::bounded(steps, |_| true)).raw_scan(&ctx, &scan) {
+                Err(storage::Error::Engine(engine::Error::Interrupted)) => None,
+                pairs => Some(pairs.unwrap()[0].key.clone()),
+            }
         };
 
         put(0..1000, 10);
