@@ -12,7 +12,7 @@ use txn::{
     Concurrency,
     commands::{self, Command, Outcome},
 };
-use types::{Bytes, Modify, TimeStamp, safe_points::SafePoints};
+use types::{Bytes, KeyRange, Modify, TimeStamp, safe_points::SafePoints};
 
 /// A transactional command that a [`Storage`](crate::Storage) can execute.
 pub trait TxnWrite: Command<Response: Send + Sync> + Clone + Send + Sync + 'static {
@@ -79,7 +79,7 @@ pub(crate) trait DynCommand: Send + Sync {
     fn adopt(&mut self, copy: &mut dyn DynCommand);
 }
 
-/// The values of the [`TxnWrite`] and [`Command`] items with the same names.
+/// The values of the [`TxnWrite`] and [`Command`] items with the same names, and one hint.
 pub(crate) struct Properties {
     pub(crate) purpose: Purpose,
     pub(crate) query: Option<Query>,
@@ -91,6 +91,9 @@ pub(crate) struct Properties {
     pub(crate) adds_data: bool,
     pub(crate) releases_early: bool,
     pub(crate) grants_exclusive_locks: bool,
+    /// The range to read with one iterator. The executor sets it only for the attempts in memory,
+    /// because a disk thread fetches the keys in parallel.
+    pub(crate) sorted_range: Option<KeyRange>,
 }
 
 /// A command and the response of its latest run.
@@ -123,6 +126,7 @@ impl<C: TxnWrite> DynCommand for Invocation<'_, C> {
             adds_data: self.command.adds_data(),
             releases_early: self.command.releases_early(),
             grants_exclusive_locks: self.command.grants_exclusive_locks(),
+            sorted_range: None,
         }
     }
 
