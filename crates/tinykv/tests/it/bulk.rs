@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use client::{
     BulkChange, BulkWrite, Deadline, Direction, Existing, TxnClient, VersionedPair, WatchEvent,
-    WatchOptions, WatchStart,
+    WatchOptions, WatchStart, txn::CommitMode,
 };
 use runtime::Rng;
 use testkit::{WithDeadline as _, eventually};
@@ -42,7 +42,9 @@ async fn unsorted_changes_commit_in_one_phase_per_region_and_reach_a_watch() {
         }
         let client = cluster.patient_client().await;
         let txns = client.txn();
-        let now = txns.put(key(0), "replaced by an expired put").await.unwrap();
+        let two_phases = txns.clone().with_commit_mode(CommitMode::TwoPhase);
+        let now = two_phases.put(key(0), "replaced by an expired put").await.unwrap();
+        let commits = requests(&cluster, "kv_commit").await;
 
         let mut options = WatchOptions::prefix("bulk/");
         options.key_mode = Some(KeyMode::Txn);
@@ -62,7 +64,7 @@ async fn unsorted_changes_commit_in_one_phase_per_region_and_reach_a_watch() {
         assert_eq!(finish(BulkWrite::new(changes, Existing::Overwrite), &txns).await, 3000);
 
         // The middle region needs two batches.
-        assert_eq!(requests(&cluster, "kv_commit").await, 0);
+        assert_eq!(requests(&cluster, "kv_commit").await, commits);
         let pairs = stored(&txns).await;
         assert_eq!(pairs.chunk_by(|a, b| a.version == b.version).count(), 4);
         let found = pairs.iter().cloned().map(|pair| BulkChange {
