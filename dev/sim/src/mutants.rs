@@ -21,6 +21,7 @@ const RECORDED_SEEDS: &[(&str, u64)] = &[
     ("feed_ignores_locks", 2),
     ("feed_ignores_range_deletion", 8),
     ("feed_ignores_safe_point", 20),
+    ("feed_summary_outlives_commit", 2),
     ("follower_is_not_paced", 9),
     ("fsync_latency_is_not_compared", 3),
     ("full_follower_accepts_data", 2),

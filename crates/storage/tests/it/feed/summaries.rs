@@ -86,16 +86,17 @@ fn rewritten_history_changes_the_digest_of_a_summarized_range() {
             let pairs = vec![(bytes("01000"), Some(bytes("ingested")))];
             run(
                 store,
-                Ingest { pairs, commit_ts: TimeStamp(at(1)), received_ts: TimeStamp(at(4)) },
+                Ingest { pairs, commit_ts: TimeStamp(at(2)), received_ts: TimeStamp(at(4)) },
             );
         },
     ];
     for rewrite in rewrites {
         let (store, digest) = scanned_store(2000, None);
         rewrite(&store);
-        let scanned = resume(&store, 3, 5).0.scanned;
-        assert_ne!(scanned, Some(digest));
-        assert_eq!(scanned, full_digest(&store, 3));
+        let (page, _) = resume(&store, 3, 5);
+        assert_ne!(page.scanned.unwrap() + page.delta, digest);
+        assert_eq!(page.scanned, full_digest(&store, 3));
+        assert_eq!(page.scanned.map(|digest| digest + page.delta), full_digest(&store, 5));
     }
 }
 
