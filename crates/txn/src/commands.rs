@@ -156,8 +156,8 @@ pub trait Command {
     /// Runs the command on a snapshot that was taken while holding the latches of
     /// [`keys`](Command::keys).
     ///
-    /// Only ingests, and async-commit and 1PC prewrites, use `concurrency`. They insert in-memory
-    /// locks and list those locks in the response. The caller must release the locks once the
+    /// Ingests, and async-commit and 1PC prewrites, insert in-memory locks into `concurrency`,
+    /// and list those locks in the response. The caller must release the locks once the
     /// proposal has been applied or has failed.
     ///
     /// # Errors

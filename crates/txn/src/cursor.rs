@@ -57,10 +57,12 @@ pub struct Cursor<'a> {
     value_key: Vec<u8>,
     /// The most recently visited key, in encoded form.
     encoded: Vec<u8>,
-    /// True if the `records` iterator is still on the newest write record of the most recently
+    /// True if the `records` iterator is still on the newest put or delete of the most recently
     /// visited key.
     is_at_newest: bool,
     has_met_newer_data: bool,
+    /// The number of missing keys in a row after which the cursor looks for a range to skip.
+    run_keys_min: usize,
     /// The earliest deadline of the pairs so far.
     earliest_deadline: Option<Deadline>,
     /// The user key of the current pair.
@@ -158,6 +160,7 @@ impl<'a> Read<'a> {
             encoded: Vec::new(),
             is_at_newest: false,
             has_met_newer_data: false,
+            run_keys_min: skip::RUN_KEYS_MIN,
             earliest_deadline: None,
             key: Vec::new(),
             value: Value::InRecord(0),
@@ -222,7 +225,7 @@ impl<'a> Cursor<'a> {
         let mut missing_keys = 0;
         loop {
             self.leave_pair()?;
-            if missing_keys >= skip::RUN_KEYS_MIN {
+            if missing_keys >= self.run_keys_min {
                 missing_keys = 0;
                 self.skip_deleted()?;
                 if self.is_page_due.is_some_and(|is_due| is_due()) {
@@ -309,7 +312,7 @@ impl<'a> Cursor<'a> {
         }))
     }
 
-    /// Reads an unlocked key on the forward fast path, using only its newest write record. Returns
+    /// Reads an unlocked key on the forward fast path, using only its newest put or delete. Returns
     /// whether the key exists and, if so, makes it the current pair. Returns `None` if the slow
     /// path is needed.
     fn read_fast(&mut self) -> Result<Option<bool>> {
@@ -318,6 +321,11 @@ impl<'a> Cursor<'a> {
             return Ok(None);
         }
         let write = view(&*self.records)?;
+        if !write.is_change() {
+            replace(&mut self.encoded, encoded);
+            let change = pass_non_changes(&mut *self.records, &self.encoded)?;
+            return if change.is_some() { self.read_fast() } else { Ok(Some(false)) };
+        }
         if !self.read.sees(&write) {
             return Ok(None);
         }
@@ -480,29 +488,27 @@ impl<'a> Cursor<'a> {
             }
         }
 
-        let mut found = self.find_version(key)?;
-        while let Some((commit_ts, write)) = self.record_of(key, found)? {
+        self.find_version(key)?;
+        while pass_non_changes(&mut *self.records, key.encoded())?.is_some()
+            && let Some((commit_ts, write)) = current_record(&*self.records, true)?
+        {
             if self.read.sees(&write) {
                 return Ok(Some((commit_ts, write)));
             }
-            found = match write.last_change {
-                LastChange::None => return Ok(None),
-                LastChange::At(ts) if ts < commit_ts => self.records.seek(&key.at(ts))?,
-                LastChange::At(_) | LastChange::Unknown => self.records.next()?,
-            };
+            self.records.next()?;
         }
         Ok(None)
     }
 
     /// Moves the `records` iterator to the newest version of `key` at or below the read timestamp.
-    fn find_version(&mut self, key: &Key) -> Result<bool> {
+    fn find_version(&mut self, key: &Key) -> Result<()> {
         // Try the newest record first, where a forward scan already is.
         if !self.has_met_newer_data {
             if self.options.reverse && !self.records.seek(&key.at(TimeStamp::MAX))? {
-                return Ok(false);
+                return Ok(());
             }
             if split_write_key(self.records.key())?.1 <= self.read.version {
-                return Ok(true);
+                return Ok(());
             }
             self.has_met_newer_data = true;
         }
@@ -511,12 +517,13 @@ impl<'a> Cursor<'a> {
         if !self.options.reverse {
             for _ in 0..STEPS_BEFORE_SEEK {
                 if !self.records.valid() || self.records.key() >= &target[..] {
-                    return Ok(self.records.valid());
+                    return Ok(());
                 }
                 self.records.next()?;
             }
         }
-        Ok(self.records.seek(&target)?)
+        self.records.seek(&target)?;
+        Ok(())
     }
 
     /// Returns the write record that the `records` iterator points to, if the record belongs to
@@ -622,6 +629,28 @@ pub(crate) fn skip_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
     }
     records.seek(&engine::past_versions(key))?;
     Ok(())
+}
+
+/// Moves the iterator forward to the next put or delete of the encoded key `key`, unless it is on one.
+/// Returns that record's commit timestamp, or `None` if the iterator has left the key.
+pub(crate) fn pass_non_changes(records: &mut dyn Iter, key: &[u8]) -> Result<Option<TimeStamp>> {
+    while is_at(records, key) {
+        let (_, commit_ts) = split_write_key(records.key())?;
+        let write = view(records)?;
+        match write.last_change {
+            _ if write.is_change() => return Ok(Some(commit_ts)),
+            LastChange::None => skip_versions(records, key)?,
+            LastChange::At(ts) if ts < commit_ts => {
+                // The target is often the next record, and a step is much cheaper than a seek.
+                records.next()?;
+                if is_at(records, key) && split_write_key(records.key())?.1 > ts {
+                    records.seek(&engine::versioned(key, layout::version(ts)))?;
+                }
+            }
+            LastChange::At(_) | LastChange::Unknown => drop(records.next()?),
+        }
+    }
+    Ok(None)
 }
 
 /// Splits the key of a write record into the encoded user key and the commit timestamp.

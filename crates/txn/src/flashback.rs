@@ -25,7 +25,7 @@ use types::{Bytes, Cf, KeyRange, Modify, TimeStamp, key};
 
 use crate::{
     Lock, LockKind, Read,
-    cursor::{is_at, open_iter, replace, skip_versions, split_write_key, view},
+    cursor::{open_iter, pass_non_changes, replace, skip_versions, split_write_key, view},
     error::Result,
     layout::stored_range,
     reader::decode_key,
@@ -95,10 +95,9 @@ impl Flashback {
         encoded: &[u8],
         commit_ts: TimeStamp,
     ) -> Result<bool> {
-        while is_at(records, encoded) {
-            let (_, ts) = split_write_key(records.key())?;
+        while let Some(ts) = pass_non_changes(records, encoded)? {
             let write = view(records)?;
-            if ts <= commit_ts && write.is_change() {
+            if ts <= commit_ts {
                 let is_old = ts <= self.version && self.read().sees(&write);
                 return Ok(!is_old && write.start_ts != self.start_ts);
             }

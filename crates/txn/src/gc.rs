@@ -35,6 +35,10 @@ use crate::{
     write::{Write, WriteKind},
 };
 
+/// One proposal reads at most this many garbage records of a key, or as many as it may delete. Reading
+/// all of them for each proposal would take quadratic time, while the key's latch is held.
+const WINDOW_RECORDS: usize = 4096;
+
 /// The result of examining all write records of one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -239,7 +243,9 @@ pub(crate) fn collect(
     let mut last = None;
     let mut records = snapshot.iter(ColumnFamily::Write, &key.versions())?;
     let mut found = records.seek(&key.at(safe_point))?;
-    while let Some((commit_ts, write)) = current_record(records.as_ref(), found)? {
+    while garbage.len() < WINDOW_RECORDS.max(limit)
+        && let Some((commit_ts, write)) = current_record(records.as_ref(), found)?
+    {
         match classifier.classify(commit_ts, &write) {
             Verdict::Keep => {}
             Verdict::KeepAll => return Ok(true),
@@ -249,9 +255,9 @@ pub(crate) fn collect(
         found = records.next()?;
     }
 
-    // Delete the oldest versions first. If the loop stops at the limit, the newest put or delete is
-    // still present and hides the remaining older versions.
-    for (commit_ts, write) in garbage.iter().rev().chain(&last) {
+    // The newest put or delete hides the older versions, so it stays until they are all gone.
+    let is_complete = !found;
+    for (commit_ts, write) in garbage.iter().rev().chain(last.iter().filter(|_| is_complete)) {
         if changes.len() >= limit {
             return Ok(false);
         }
@@ -260,7 +266,7 @@ pub(crate) fn collect(
         }
         changes.delete_write(key, *commit_ts);
     }
-    Ok(true)
+    Ok(is_complete)
 }
 
 /// Returns up to `limit` user keys in `range` that have garbage at or below `safe_point`. Also

@@ -70,9 +70,10 @@ pub struct Lock {
     /// The transaction's secondary keys. Set only on the primary lock, and only with
     /// `use_async_commit`.
     pub secondaries: Vec<Bytes>,
-    /// The start timestamps of other transactions that were rolled back on this key while it was
-    /// locked. If this transaction commits at one of these timestamps, its commit record replaces
-    /// the rollback record and must carry the overlapped rollback flag.
+    /// Start timestamps of other transactions that were rolled back on this key. The list is not
+    /// empty if this transaction can commit below a rollback record, and is complete for async
+    /// commit. A commit at one of these timestamps replaces the rollback record, and must carry the
+    /// overlapped rollback flag.
     pub rollback_ts: Vec<TimeStamp>,
     /// The key's latest put or delete. Set only for lock kinds that do not change the value.
     pub last_change: LastChange,

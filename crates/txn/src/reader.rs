@@ -5,12 +5,16 @@ use types::{Bytes, Cf, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
     LastChange,
+    cursor::view,
     error::{Error, Result},
     layout::{self, Key},
     lock::Lock,
     read::{Read, Version},
     write::{Write, WriteKind},
 };
+
+/// A search for a transaction's record checks this many of the newest records before it seeks.
+const NEWEST_RECORDS: usize = 8;
 
 /// The state of a transaction according to the write records of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +39,17 @@ pub enum TxnRecord {
 }
 
 impl TxnRecord {
+    /// Interprets the newest `record` at or below `start_ts`, for a transaction without a later record.
+    fn at_start(start_ts: TimeStamp, record: Option<(TimeStamp, Write)>) -> TxnRecord {
+        match record.filter(|(commit_ts, _)| *commit_ts == start_ts) {
+            Some((commit_ts, write)) if write.start_ts == start_ts => {
+                TxnRecord::Own { commit_ts, write }
+            }
+            Some((_, write)) if write.has_overlapped_rollback => TxnRecord::OverlappedRollback,
+            other => TxnRecord::None { overlapped: other.map(|(_, write)| write) },
+        }
+    }
+
     /// Returns the commit timestamp if the transaction committed.
     pub fn commit_ts(&self) -> Option<TimeStamp> {
         match self {
@@ -91,12 +106,42 @@ impl Records<'_> {
             }
         }
 
+        let target = self.key.at(ts);
+        let cursor = self.cursor()?;
+        let found = cursor.seek(&target)?;
+        current_record(cursor, found)
+    }
+
+    /// Like [`seek`](Records::seek), but cheaper if there is a record at exactly `ts`.
+    fn follow(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
+        if self.cursor.is_none()
+            && let key = self.key.at(ts)
+            && let Some(record) = self.snapshot.get_existing(ColumnFamily::Write, &key)?
+        {
+            let corrupt = |source| Error::Corrupt { cf: Cf::Write, key, source };
+            return Ok(Some((ts, Write::decode(&record).map_err(corrupt)?)));
+        }
+        self.seek(ts)
+    }
+
+    /// Returns the oldest record of transaction `start_ts` whose commit timestamp is at least `ts`.
+    fn find_upwards(&mut self, start_ts: TimeStamp, ts: TimeStamp) -> Result<Option<TxnRecord>> {
+        let target = self.key.at(ts);
+        let cursor = self.cursor()?;
+        let mut found = cursor.seek_for_prev(&target)?;
+        while found && view(cursor)?.start_ts != start_ts {
+            found = cursor.prev()?;
+        }
+        let own = current_record(cursor, found)?;
+        Ok(own.map(|(commit_ts, write)| TxnRecord::Own { commit_ts, write }))
+    }
+
+    fn cursor(&mut self) -> Result<&mut dyn Iter> {
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             none => none.insert(self.snapshot.iter(ColumnFamily::Write, &self.key.versions())?),
         };
-        let found = cursor.seek(&self.key.at(ts))?;
-        current_record(cursor.as_ref(), found)
+        Ok(&mut **cursor)
     }
 
     /// Returns the next older record. `ts` must be the commit timestamp of the most recently
@@ -176,7 +221,7 @@ impl<'a> Reader<'a> {
             }
             found = match write.last_change {
                 LastChange::None => return Ok(None),
-                LastChange::At(ts) if ts < commit_ts => records.seek(ts)?,
+                LastChange::At(ts) if ts < commit_ts => records.follow(ts)?,
                 LastChange::At(_) | LastChange::Unknown => records.next_older(commit_ts)?,
             };
         }
@@ -221,35 +266,65 @@ impl<'a> Reader<'a> {
     /// Returns the latest put or delete of `key` as a [`LastChange`], for storing in a newer
     /// record.
     pub fn last_change(&mut self, key: &Key) -> Result<LastChange> {
-        Ok(match self.change_at(key, TimeStamp::MAX)? {
-            Some((commit_ts, _)) => LastChange::At(commit_ts),
-            None => LastChange::None,
-        })
+        self.last_change_at(key, TimeStamp::MAX)
     }
 
-    /// Looks up the commit or rollback record of transaction `start_ts` on `key`.
+    /// Like [`last_change`](Reader::last_change), for a record at `ts`. Copies a pointer without
+    /// reading its target.
+    pub(crate) fn last_change_at(&mut self, key: &Key, ts: TimeStamp) -> Result<LastChange> {
+        let records = self.records(key);
+        let mut found = records.seek(ts)?;
+        while let Some((commit_ts, write)) = found {
+            match write.last_change {
+                _ if write.is_change() => return Ok(LastChange::At(commit_ts)),
+                LastChange::None => break,
+                LastChange::At(ts) if ts < commit_ts => return Ok(write.last_change),
+                LastChange::At(_) | LastChange::Unknown => found = records.next_older(commit_ts)?,
+            }
+        }
+        Ok(LastChange::None)
+    }
+
+    /// Looks up the commit or rollback record of transaction `start_ts` on `key`. If there is none,
+    /// the cost grows with the number of records since the transaction started.
     pub fn txn_record(&mut self, key: &Key, start_ts: TimeStamp) -> Result<TxnRecord> {
+        self.txn_record_above(key, start_ts, start_ts)
+    }
+
+    /// Like [`txn_record`](Reader::txn_record), for a transaction that cannot have committed below
+    /// `floor`.
+    pub(crate) fn txn_record_above(
+        &mut self,
+        key: &Key,
+        start_ts: TimeStamp,
+        floor: TimeStamp,
+    ) -> Result<TxnRecord> {
         let records = self.records(key);
         let mut found = records.seek(TimeStamp::MAX)?;
-        while let Some((commit_ts, write)) = found {
-            if write.start_ts == start_ts {
-                return Ok(TxnRecord::Own { commit_ts, write });
+        for _ in 0..NEWEST_RECORDS {
+            match found {
+                Some((commit_ts, write)) if commit_ts > start_ts => {
+                    if write.start_ts == start_ts {
+                        return Ok(TxnRecord::Own { commit_ts, write });
+                    }
+                    found = records.next_older(commit_ts)?;
+                }
+                // A transaction's record is never below its start timestamp.
+                record => return Ok(TxnRecord::at_start(start_ts, record)),
             }
-            if commit_ts == start_ts {
-                return Ok(if write.has_overlapped_rollback {
-                    TxnRecord::OverlappedRollback
-                } else {
-                    TxnRecord::None { overlapped: Some(write) }
-                });
-            }
-            // A transaction's record is never below its start timestamp.
-            if commit_ts < start_ts {
-                break;
-            }
-            found = records.next_older(commit_ts)?;
         }
 
-        Ok(TxnRecord::None { overlapped: None })
+        // The key is hot or the transaction is old. Its record is usually near its start.
+        let at_start = TxnRecord::at_start(start_ts, records.seek(start_ts)?);
+        if !matches!(at_start, TxnRecord::None { .. }) {
+            return Ok(at_start);
+        }
+        Ok(records.find_upwards(start_ts, floor.max(start_ts))?.unwrap_or(at_start))
+    }
+
+    /// Returns true if transaction `start_ts` was rolled back on `key`.
+    pub fn is_rolled_back(&mut self, key: &Key, start_ts: TimeStamp) -> Result<bool> {
+        Ok(TxnRecord::at_start(start_ts, self.seek_write(key, start_ts)?).is_rollback())
     }
 
     /// Returns the version that `read` sees if it treats `lock` as committed. The lock must be a put

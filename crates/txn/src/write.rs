@@ -62,7 +62,7 @@ pub struct Write<V = Bytes> {
     /// whole transaction. TiKV may collapse unprotected rollback records, but here only GC removes
     /// rollback records of either kind.
     pub is_protected: bool,
-    /// The key's latest put or delete before this record. Set only for `Lock` records.
+    /// The key's latest put or delete before this record. Set only for lock and rollback records.
     pub last_change: LastChange,
     /// For an ingested version, its [ingest timestamp](Write::ingest_ts) plus [`INGEST_MARGIN`].
     /// Release 0.1.0 could apply a version that much later than its ingest timestamp, so an

@@ -48,6 +48,7 @@ use crate::{
     regions,
     safe_point::SafePoint,
     sample_batch,
+    sorted_reads::SortedReads,
     txn_write::{DynCommand, Invocation, Properties},
     value,
 };
@@ -279,6 +280,13 @@ impl Executor {
         snapshot: &dyn Snapshot,
         locks: &Arc<LockTable>,
     ) -> Run {
+        let sorted =
+            properties.sorted_range.as_ref().map(|range| SortedReads::new(snapshot, range));
+        let snapshot: &dyn Snapshot = match &sorted {
+            Some(sorted) => sorted,
+            None => snapshot,
+        };
+
         let (result, table_use) =
             self.lock_policy.run(command, properties, snapshot, locks, &self.concurrency);
         // Create the guard at once, so that every early exit releases the in-memory locks.
@@ -390,7 +398,7 @@ impl Storage {
         let executor = inner.executor();
 
         // Validate the request before it can block other commands.
-        let properties = command.properties();
+        let mut properties = command.properties();
         let size = properties.bytes;
         let (region, keys) = self.check_txn_write(ctx, command, &properties)?;
         if let Some(ts) = properties.latest_ts
@@ -409,6 +417,7 @@ impl Storage {
         // Exclude conflicting commands until this command's changes are applied.
         let permit = executor.acquire_region_permit(region.id, properties.purpose, size).await;
         let span = KeySpan::of_keys(&keys);
+        properties.sorted_range = SortedReads::range_of(&keys);
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let mut latched = Some(executor.latches.acquire(latched_keys).await);
 
@@ -552,9 +561,10 @@ impl Storage {
                 }
             }
 
-            let Run { result, table_use, memory_locks } = run;
-            if let (Purpose::EndTxn, Ok(changes)) = (properties.purpose, &result) {
+            let Run { mut result, table_use, memory_locks } = run;
+            if let (Purpose::EndTxn, Ok(changes)) = (properties.purpose, &mut result) {
                 flashback::check_fences_remain(region.id, &fences, changes)?;
+                flashback::remove_pointers(&fences, changes);
             }
 
             let uses_log = matches!(&result, Ok(changes) if !table_use.may_skip_log(changes));

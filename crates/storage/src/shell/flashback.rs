@@ -10,7 +10,7 @@ use txn::{
     flashback::{Fence, Flashback},
 };
 use types::{
-    Bytes, KeyRange, Modify, Region, RegionId, RequestContext, TimeStamp, key::RangeSet,
+    Bytes, Cf, KeyRange, Modify, Region, RegionId, RequestContext, TimeStamp, key::RangeSet,
     marks::mutant,
 };
 
@@ -262,6 +262,22 @@ pub(super) fn check_fences_remain(
             matches!(change, Modify::Put { key, .. } | Modify::Delete { key, .. } if *key == fence_key)
         })
     })
+}
+
+/// Removes the pointers of the rollback records inside a fence, because the flashback can commit below
+/// them.
+pub(super) fn remove_pointers(fences: &[Fence], changes: &mut [Modify]) {
+    for fence in fences {
+        let fenced = txn::layout::stored_range(&fence.range);
+        for change in changes.iter_mut() {
+            if let Modify::Put { cf: Cf::Write, key, value } = change
+                && fenced.contains(key)
+                && let Some(record) = txn::without_pointer(value)
+            {
+                *value = record;
+            }
+        }
+    }
 }
 
 fn reject_if(region: RegionId, fences: &[Fence], blocks: impl Fn(&Fence) -> bool) -> Result<()> {

@@ -6,11 +6,11 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use engine::MemoryEngine;
+use engine::{ColumnFamily, Engine, MemoryEngine};
 use storage::StorageOptions;
 use txn::{
-    LockInfo,
-    commands::{Mutation, Prewrite},
+    Key, LastChange, LockInfo, Write,
+    commands::{BatchRollback, Mutation, Prewrite},
     flashback::Flashback,
 };
 use types::{
@@ -94,4 +94,28 @@ fn prepare_reports_the_locks_under_all_adjacent_fences_at_once() {
     assert_eq!(prepare("x\0\0\0a", "x\0\0\0m"), keys[..1]);
     assert_eq!(prepare("x\0\0\0m", "x\0\0\0z"), keys[1..]);
     assert_eq!(prepare("x\0\0\0a", "x\0\0\0z"), keys);
+}
+
+/// Release 0.5.0 may finish the flashback, and would leave such a pointer above its write.
+#[test]
+fn rollback_inside_a_fence_has_no_pointer() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = Store::with(ApiMode::V2, engine.clone(), StorageOptions::default());
+    let ctx = store.context(KEY.as_bytes());
+    let flashback = Flashback { version: TimeStamp(10), start_ts: TimeStamp(30) };
+    let range = KeyRange::new("x\0\0\0a", "x\0\0\0m");
+    let mut resolved_below = Bytes::new();
+    let prepare = store.storage.prepare_flashback(&ctx, flashback, &range, &mut resolved_below);
+    store.release_and_wait(prepare).unwrap();
+
+    let keys = [KEY, "x\0\0\0p"];
+    let rollback = BatchRollback { keys: keys.map(bytes).to_vec(), start_ts: TimeStamp(50) };
+    store.release_and_wait(store.storage.txn_write(&ctx, rollback)).unwrap().unwrap();
+
+    let pointer = |key| {
+        let stored = Key::new(key).at(TimeStamp(50));
+        let record = engine.snapshot().unwrap().get(ColumnFamily::Write, &stored).unwrap();
+        Write::decode(&record.unwrap()).unwrap().last_change
+    };
+    assert_eq!(keys.map(pointer), [LastChange::Unknown, LastChange::None]);
 }

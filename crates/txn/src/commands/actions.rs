@@ -5,8 +5,11 @@ use types::{TimeStamp, marks::mutant};
 use crate::{
     changes::Changes,
     error::{KeyError, Result},
+    flashback::Fence,
+    last_change::{self, LastChange},
     layout::Key,
     lock::{Lock, LockKind},
+    read::changes_value,
     reader::{Reader, TxnRecord},
     write::Write,
 };
@@ -25,26 +28,36 @@ pub(super) fn check_commit_ts(start_ts: TimeStamp, commit_ts: TimeStamp) -> Resu
 /// Commits and releases `lock`, which the caller has loaded from `key`.
 pub(super) fn commit_lock(
     changes: &mut Changes,
+    reader: &mut Reader<'_>,
     key: &Key,
     lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
     let remainder = lock.remainder();
-    record_commit(changes, key, lock, commit_ts)?;
+    commit_holder(changes, reader, key, lock, commit_ts)?;
     changes.replace_lock(key, remainder);
     Ok(())
 }
 
-/// Writes the commit record for `lock`. The caller must release the lock.
-///
-/// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock gets
-/// no record.
-pub(super) fn record_commit(
+/// Commits `lock`, and updates the rollback records above its commit. The caller must release the lock.
+pub(super) fn commit_holder(
     changes: &mut Changes,
+    reader: &mut Reader<'_>,
     key: &Key,
     lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
+    if !lock.rollback_ts.is_empty() && changes_value(&lock) {
+        last_change::point_to_change(changes, reader, key, commit_ts)?;
+    }
+    record_commit(changes, key, lock, commit_ts)
+}
+
+/// Writes the commit record for `lock`.
+///
+/// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock gets
+/// no record.
+fn record_commit(changes: &mut Changes, key: &Key, lock: Lock, commit_ts: TimeStamp) -> Result<()> {
     if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_below_min_commit_ts") {
         return Err(KeyError::CommitTsExpired {
             start_ts: lock.start_ts,
@@ -99,7 +112,9 @@ pub(super) fn record_rollback(
             if lock.kind == LockKind::Put && lock.short_value.is_none() {
                 changes.delete_value(key, lock.start_ts);
             }
-            put_rollback(changes, key, lock.start_ts, overlapped, is_protected);
+            let last_change = reader.last_change_at(key, lock.start_ts)?;
+            put_rollback(changes, key, lock.start_ts, overlapped, is_protected, last_change);
+            last_change::point_newest(changes, reader, key, lock.start_ts, LastChange::Unknown)?;
         }
         // The transaction has already ended, so this lock is a stale pessimistic lock. Keep the
         // existing write record.
@@ -121,25 +136,40 @@ pub(super) fn is_primary(key: &Key, lock: &Lock) -> bool {
 /// commit record at `start_ts`.
 pub(super) fn rollback_missing(
     changes: &mut Changes,
+    reader: &mut Reader<'_>,
     key: &Key,
     start_ts: TimeStamp,
     other_lock: Option<Lock>,
     overlapped: Option<Write>,
     is_protected: bool,
-) {
-    if let Some(mut lock) = other_lock
-        && overlapped.is_none()
-        && lock.use_async_commit
-        && lock.min_commit_ts <= start_ts
+) -> Result<()> {
+    let earlier = other_lock.filter(|lock| overlapped.is_none() && can_commit_by(lock, start_ts));
+    let last_change = if earlier.as_ref().is_some_and(changes_value) {
+        LastChange::Unknown
+    } else {
+        reader.last_change_at(key, start_ts)?
+    };
+
+    // An async commit may choose exactly `start_ts` and overwrite the rollback record, so its lock must
+    // store every rollback. Other locks only need to know that there is one.
+    if let Some(mut lock) = earlier
+        && (lock.use_async_commit || lock.rollback_ts.is_empty())
         && !lock.rollback_ts.contains(&start_ts)
     {
-        // The transaction that holds the lock may commit at exactly `start_ts` and overwrite the
-        // rollback record, so also store the rollback in its lock.
         lock.rollback_ts.push(start_ts);
         changes.put_lock(key, &lock);
     }
 
-    put_rollback(changes, key, start_ts, overlapped, is_protected);
+    put_rollback(changes, key, start_ts, overlapped, is_protected, last_change);
+    Ok(())
+}
+
+/// Returns true if the exclusive `lock` of a transaction can commit at or below `ts`.
+fn can_commit_by(lock: &Lock, ts: TimeStamp) -> bool {
+    lock.start_ts < ts
+        && lock.min_commit_ts <= ts
+        && !lock.is_shared()
+        && Fence::from_lock(lock).is_none()
 }
 
 /// Writes a rollback record. If a commit record already exists at `start_ts`, sets that record's
@@ -153,13 +183,14 @@ fn put_rollback(
     start_ts: TimeStamp,
     overlapped: Option<Write>,
     is_protected: bool,
+    last_change: LastChange,
 ) {
     if mutant!("txn_rollback_leaves_no_record") {
         return;
     }
 
     let record = match overlapped {
-        None => Write::rollback(start_ts, is_protected),
+        None => Write { last_change, ..Write::rollback(start_ts, is_protected) },
         Some(write) => Write { has_overlapped_rollback: true, ..write },
     };
     changes.put_write(key, start_ts, &record);

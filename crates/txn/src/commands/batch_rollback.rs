@@ -70,7 +70,7 @@ pub(super) fn rollback(
         return Err(KeyError::Committed { start_ts, commit_ts, key: key.user().clone() }.into());
     }
     if let TxnRecord::None { overlapped } = record {
-        actions::rollback_missing(changes, key, start_ts, other_lock, overlapped, false);
+        actions::rollback_missing(changes, reader, key, start_ts, other_lock, overlapped, false)?;
     }
     Ok(())
 }

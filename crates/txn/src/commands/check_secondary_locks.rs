@@ -106,7 +106,8 @@ impl CheckSecondaryLocks {
         if let TxnRecord::None { overlapped } = record
             && !mutant!("txn_missing_secondary_is_not_rolled_back")
         {
-            actions::rollback_missing(&mut changes, key, self.start_ts, lock, overlapped, true);
+            let start_ts = self.start_ts;
+            actions::rollback_missing(&mut changes, reader, key, start_ts, lock, overlapped, true)?;
         }
         Ok(Outcome::new(changes, SecondaryLocks { locks: Vec::new(), commit_ts }))
     }

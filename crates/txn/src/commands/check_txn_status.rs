@@ -226,8 +226,8 @@ impl CheckTxnStatus {
         };
 
         // The transaction has neither committed nor rolled back, so its prewrite may still arrive.
+        let start_ts = self.lock_ts;
         if !self.rollback_if_not_exist {
-            let start_ts = self.lock_ts;
             let primary = key.user().clone();
             return Err(KeyError::TxnNotFound { start_ts, primary }.into());
         }
@@ -235,7 +235,7 @@ impl CheckTxnStatus {
             return Ok(TxnStatus::without_lock(TxnAction::LockNotExistDoNothing));
         }
 
-        actions::rollback_missing(changes, key, self.lock_ts, other_lock, overlapped, true);
+        actions::rollback_missing(changes, reader, key, start_ts, other_lock, overlapped, true)?;
         Ok(TxnStatus::without_lock(TxnAction::LockNotExistRollback))
     }
 }

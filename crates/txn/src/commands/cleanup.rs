@@ -68,7 +68,7 @@ impl Command for Cleanup {
                     // transaction is therefore committed, and its client may already have reported
                     // success.
                     let commit_ts = lock.min_commit_ts;
-                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &mut reader, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));
                 }
 
@@ -84,12 +84,13 @@ impl Command for Cleanup {
         if let TxnRecord::None { overlapped } = record {
             actions::rollback_missing(
                 &mut changes,
+                &mut reader,
                 &key,
                 self.start_ts,
                 other_lock,
                 overlapped,
                 true,
-            );
+            )?;
         }
         Ok(Outcome::new(changes, commit_ts))
     }

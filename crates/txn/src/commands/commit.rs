@@ -57,7 +57,7 @@ impl Command for Commit {
         for key in distinct(&self.keys) {
             let other_lock = match reader.load_lock_for(&key, start_ts)? {
                 Some(lock) if lock.start_ts == start_ts => {
-                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &mut reader, &key, lock, commit_ts)?;
                     continue;
                 }
                 other_lock => other_lock,

@@ -9,6 +9,7 @@ use crate::{
     changes::Changes,
     error::Result,
     flashback::{Fence, Flashback},
+    last_change,
 };
 
 /// Writes a fence, unless its flashback has already finished there. Fails with
@@ -121,6 +122,7 @@ impl Command for RevertKeys {
                 short => write.short_value = short,
             }
             changes.put_write(&key, self.commit_ts, &write);
+            last_change::point_to_change(&mut changes, &mut reader, &key, self.commit_ts)?;
         }
         Ok(Outcome::new(changes, Vec::new()))
     }
@@ -178,6 +180,6 @@ fn commit_record(
         .into());
     }
 
-    let has_overlapped_rollback = reader.txn_record(key, commit_ts)?.is_rollback();
+    let has_overlapped_rollback = reader.is_rolled_back(key, commit_ts)?;
     Ok(Some(Write { has_overlapped_rollback, ..Write::new(WriteKind::Lock, start_ts) }))
 }

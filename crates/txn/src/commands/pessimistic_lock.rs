@@ -10,7 +10,7 @@ use types::{Bytes, Deadline, TimeStamp, key, limits, marks::mutant};
 
 use super::{Command, Outcome};
 use crate::{
-    Concurrency, LastChange, Read,
+    Concurrency, Read,
     changes::Changes,
     error::{ConflictReason, KeyError, Result},
     layout::Key,
@@ -323,7 +323,7 @@ impl PessimisticLock {
         let lock = Lock {
             for_update_ts: as_of,
             min_commit_ts: self.min_commit_ts,
-            last_change: self.last_change(reader, key, as_of)?,
+            last_change: reader.last_change_at(key, as_of)?,
             is_locked_with_conflict: newer.is_some(),
             sharing: (self.mode == LockMode::Shared).then(|| Sharing::joining(joined)),
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl)
@@ -339,10 +339,11 @@ impl PessimisticLock {
             return Ok(None);
         };
 
-        // A stale request must not recreate the lock of a transaction that has already ended.
+        // A stale request must not recreate the lock of a transaction that has already ended. A
+        // transaction commits above the `for_update_ts` of all its requests.
         let start_ts = self.start_ts;
         if commit_ts >= start_ts {
-            let record = reader.txn_record(key, start_ts)?;
+            let record = reader.txn_record_above(key, start_ts, self.for_update_ts)?;
             let key = key.user().clone();
             if record.is_rollback() {
                 return Err(KeyError::PessimisticLockRolledBack { start_ts, key }.into());
@@ -360,20 +361,6 @@ impl PessimisticLock {
             WakeUpMode::Normal | WakeUpMode::Woken { .. } => Err(self.conflict(key, newer).into()),
             WakeUpMode::ForceLock => Ok(Some(newer)),
         }
-    }
-
-    /// Returns the key's latest put or delete. The caller must have checked that no version is
-    /// newer than `as_of`.
-    fn last_change(
-        &self,
-        reader: &mut Reader<'_>,
-        key: &Key,
-        as_of: TimeStamp,
-    ) -> Result<LastChange> {
-        Ok(match reader.change_at(key, as_of)? {
-            Some((commit_ts, _)) => LastChange::At(commit_ts),
-            None => LastChange::None,
-        })
     }
 
     /// Builds the result for one key. Reads the key at the commit timestamp of `newer` if it is

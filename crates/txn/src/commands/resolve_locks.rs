@@ -41,7 +41,7 @@ impl Command for ResolveLocks {
         super::highest_persisted_ts(self.txns.values().copied())
     }
 
-    fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<usize>> {
+    fn run(&self, snapshot: &dyn Snapshot, concurrency: &Concurrency) -> Result<Outcome<usize>> {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut resolved = 0;
@@ -57,6 +57,9 @@ impl Command for ResolveLocks {
                         continue;
                     }
                     Some(&TimeStamp::ZERO) => {
+                        // The record's pointer needs later commits to be above it. The request's
+                        // start timestamps are unchecked, so `raises_max_ts` cannot return them.
+                        concurrency.raise_max_ts(lock.start_ts);
                         let is_protected = actions::is_primary(&key, &lock);
                         actions::record_rollback(
                             &mut changes,
@@ -68,7 +71,7 @@ impl Command for ResolveLocks {
                     }
                     Some(&commit_ts) => {
                         actions::check_commit_ts(lock.start_ts, commit_ts)?;
-                        actions::record_commit(&mut changes, &key, lock, commit_ts)?;
+                        actions::commit_holder(&mut changes, &mut reader, &key, lock, commit_ts)?;
                     }
                 }
                 resolved += 1;

@@ -6,9 +6,13 @@ use types::{
     marks::{HAS_TEST_HOOKS, sometimes},
 };
 
-use super::{Cursor, STEPS_BEFORE_SEEK, is_at, replace, skip_versions, split_write_key, view};
+use super::{
+    Cursor, STEPS_BEFORE_SEEK, is_at, pass_non_changes, replace, skip_versions, split_write_key,
+    view,
+};
 use crate::{
     Hints,
+    empty_ranges::Skip,
     error::{Error, Result},
     write::WriteKind,
 };
@@ -17,20 +21,21 @@ use crate::{
 /// the simulator have few keys.
 pub(super) const RUN_KEYS_MIN: usize = if HAS_TEST_HOOKS { 1 } else { 16 };
 
-/// A key ends the run if this many lock and rollback records follow its last change.
-const NON_CHANGES_MAX: usize = 128;
+/// A known range with at most this many records is passed with steps.
+const SHORT_RANGE_RECORDS: usize = 2;
 
 /// The number of deleted keys between two checks for the end of a page.
 const PAGE_CHECK_KEYS: usize = 16 * RUN_KEYS_MIN;
 
-/// The deleted keys that a cursor has stepped over.
+/// The deleted keys that a cursor has passed.
 #[derive(Default)]
 struct Run {
+    /// The number of keys, in which a skipped range counts as its first key.
     keys: usize,
     last: Vec<u8>,
-    /// No record of those keys is above this timestamp.
-    newest_ts: TimeStamp,
-    /// Whether the cursor has stepped over an expired put.
+    /// For a read at `TimeStamp::MAX`, a timestamp from which none of those keys exists.
+    since: TimeStamp,
+    /// Whether the cursor has passed an expired put.
     has_expired: bool,
 }
 
@@ -43,6 +48,7 @@ impl Cursor<'_> {
 
         let first = Bytes::copy_from_slice(split_write_key(self.records.key())?.0);
         let mut run = Run::default();
+        self.run_keys_min = RUN_KEYS_MIN;
         let passed = self.pass_run(hints, &first, &mut run);
 
         // An interrupted scan also reports its keys, so that its retry gets further.
@@ -50,39 +56,31 @@ impl Cursor<'_> {
             let last = Bytes::from(run.last);
             let (low, high) = if self.options.reverse { (last, first) } else { (first, last) };
             let ts = match self.read.version {
-                TimeStamp::MAX => run.newest_ts.max(hints.newest_ts()),
+                TimeStamp::MAX => run.since,
                 ts => ts,
             };
-            if run.has_expired {
-                hints.note_expired();
-            }
-            hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts);
+            hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts, run.has_expired);
         }
         passed
     }
 
     fn pass_run(&mut self, hints: Hints<'_>, first: &[u8], run: &mut Run) -> Result<()> {
         let reverse = self.options.reverse;
-        let ts = self.read.version;
-        let mut known = hints.next(first, ts, reverse);
+        let mut known = self.next_skip(hints, first);
         let mut key = Vec::new();
         while self.records.valid() {
             replace(&mut key, split_write_key(self.records.key())?.0);
-            let is_reached =
-                |it: &mut KeyRange| if reverse { key < it.end } else { key >= it.start };
-            if let Some(range) = known.take_if(is_reached) {
-                if ts == TimeStamp::MAX && range.contains(&key) && hints.may_hide_expired() {
-                    return Err(Error::NeedsTimestamp);
-                }
-                if range.contains(&key) && !self.seek_past(&range)? {
-                    break;
-                }
-                known = hints.next(self.records.key(), ts, reverse);
-                continue;
+            let is_behind =
+                |skip: &Skip| if reverse { key < skip.range.start } else { key >= skip.range.end };
+            if known.as_ref().is_some_and(is_behind) {
+                known = self.next_skip(hints, &key);
             }
 
-            let is_deleted =
-                if reverse { self.pass_reverse(&key, run)? } else { self.pass(&key, run)? };
+            let is_deleted = match known.as_ref().filter(|skip| skip.range.contains(&key)) {
+                Some(skip) => self.pass_known(skip, run).map(|()| true)?,
+                None if reverse => self.pass_reverse(&key, run)?,
+                None => self.pass(&key, run)?,
+            };
             if !is_deleted {
                 break;
             }
@@ -95,30 +93,60 @@ impl Cursor<'_> {
         Ok(())
     }
 
-    /// Returns whether the iterator is still valid.
-    fn seek_past(&mut self, range: &KeyRange) -> Result<bool> {
-        sometimes!("txn: scan skips a range that is known to be empty");
-        if self.options.reverse {
-            Ok(self.records.seek_for_prev(&range.start)?)
+    /// Returns the nearest range to skip, from the encoded key `key` to the end of the scan.
+    fn next_skip(&self, hints: Hints<'_>, key: &[u8]) -> Option<Skip> {
+        let rest = if self.options.reverse {
+            KeyRange::new(self.range.start.clone(), engine::past_versions(key))
         } else {
-            Ok(self.records.seek(&range.end)?)
+            KeyRange::new(Bytes::copy_from_slice(key), self.range.end.clone())
+        };
+        hints.next(&rest, &self.read, self.options.reverse)
+    }
+
+    /// Moves past the range of `skip`, which the iterator is in.
+    fn pass_known(&mut self, skip: &Skip, run: &mut Run) -> Result<()> {
+        // A read at `TimeStamp::MAX` ignores the locks of some renewals that can commit below a deadline.
+        if self.read.version == TimeStamp::MAX && skip.absence.has_expired {
+            return Err(Error::NeedsTimestamp);
         }
+        sometimes!("txn: scan skips a range that is known to be empty");
+        run.since = run.since.max(skip.absence.since);
+        run.has_expired |= skip.absence.has_expired;
+        self.has_met_newer_data |= skip.newest_ts > self.read.version;
+
+        for _ in 0..SHORT_RANGE_RECORDS {
+            let is_valid =
+                if self.options.reverse { self.records.prev()? } else { self.records.next()? };
+            if !is_valid || !skip.range.contains(self.records.key()) {
+                return Ok(());
+            }
+        }
+
+        // The next run is probably long and known too, so look it up at its first key.
+        self.run_keys_min = 1;
+        if self.options.reverse {
+            self.records.seek_for_prev(&skip.range.start)?;
+        } else {
+            self.records.seek(&skip.range.end)?;
+        }
+        Ok(())
     }
 
     /// Moves forward past `key` if it does not exist and has no later record. Otherwise only passes
     /// records that change nothing.
     fn pass(&mut self, key: &[u8], run: &mut Run) -> Result<bool> {
-        for _ in 0..NON_CHANGES_MAX {
+        loop {
             match self.visible_kind(run)? {
-                None | Some(WriteKind::Put) => break,
+                None | Some(WriteKind::Put) => return Ok(false),
                 Some(WriteKind::Delete) => skip_versions(&mut *self.records, key)?,
-                Some(WriteKind::Lock | WriteKind::Rollback) => drop(self.records.next()?),
+                Some(WriteKind::Lock | WriteKind::Rollback) => {
+                    pass_non_changes(&mut *self.records, key)?;
+                }
             }
             if !is_at(&*self.records, key) {
                 return Ok(true);
             }
         }
-        Ok(false)
     }
 
     /// Like [`Cursor::pass`] for a reverse scan, which meets the oldest record of a key first.
@@ -152,7 +180,7 @@ impl Cursor<'_> {
     /// put counts as a delete, except for a read at `TimeStamp::MAX`, which cannot tell.
     fn visible_kind(&self, run: &mut Run) -> Result<Option<WriteKind>> {
         let (_, commit_ts) = split_write_key(self.records.key())?;
-        run.newest_ts = run.newest_ts.max(commit_ts);
+        run.since = run.since.max(commit_ts);
         if commit_ts > self.read.version {
             return Ok(None);
         }

@@ -2,7 +2,7 @@
 
 use types::key;
 
-use super::{Cursor, Lifetime, STEPS_BEFORE_SEEK, replace, skip::RUN_KEYS_MIN, step_or_seek};
+use super::{Cursor, Lifetime, STEPS_BEFORE_SEEK, replace, step_or_seek};
 use crate::{
     error::Result,
     layout,
@@ -86,7 +86,7 @@ impl Cursor<'_> {
                 deleted_keys = 0;
             } else {
                 deleted_keys += 1;
-                if deleted_keys > RUN_KEYS_MIN {
+                if deleted_keys > self.run_keys_min {
                     return false;
                 }
             }

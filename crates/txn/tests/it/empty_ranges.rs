@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use engine::{ColumnFamily, Engine, MemoryEngine, Meter, Snapshot, WriteBatch};
 use runtime::Rng;
-use txn::{EmptyRanges, Error, Key, Read, ScanOptions, Write, WriteKind};
+use txn::{CursorOptions, EmptyRanges, Error, Isolation, Key, Read, ScanOptions, Write, WriteKind};
 use types::{Bytes, Deadline, KeyRange, TimeStamp};
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl Store {
             write.deadline = deadline_ms.map(|ms| Deadline::at_unix_ms(ms).unwrap());
         }
         let key = Key::new(name(number)).at(at(ms));
-        self.ranges.before_put(&key);
+        self.ranges.before_put(&key, &write.encode());
         self.batch.put(ColumnFamily::Write, key, write.encode());
     }
 
@@ -72,7 +72,63 @@ fn taking_a_job_does_not_step_over_finished_jobs() {
     }
 }
 
-/// Records arrive at any timestamp, as from late commits and ingests, and also during scans.
+/// Each round ends 300 scattered keys. Three keys exist throughout.
+#[test]
+fn listing_pays_only_for_the_keys_since_the_last_one() {
+    let ends: [fn(&mut Store, u64, u64); 3] = [
+        |store, key, ms| store.add(key, WriteKind::Delete, ms),
+        |store, key, ms| {
+            store.add(key, WriteKind::Put, ms - 2);
+            store.add(key, WriteKind::Delete, ms);
+        },
+        |store, key, ms| store.add_until(key, WriteKind::Put, ms - 2, Some(ms)),
+    ];
+    for (end, reverse) in ends.into_iter().flat_map(|end| [(end, false), (end, true)]) {
+        let mut store = Store::default();
+        let mut scattered = (0..).map(|nth| nth * 7919 % 99_991);
+        for key in scattered.by_ref().take(3) {
+            store.add(key, WriteKind::Put, 1);
+        }
+
+        for round in 1..=30 {
+            for key in scattered.by_ref().take(300) {
+                end(&mut store, key, 500 * round);
+            }
+            store.write();
+
+            let (batches, snapshot) = store.view();
+            let read =
+                Read { hints: Some(store.ranges.hints(batches)), ..Read::at(at(500 * round)) };
+            let meter = Meter::bounded(u64::MAX, |_| true);
+            let options = ScanOptions { reverse, ..ScanOptions::limit(10) };
+            let found = read.scan(&*meter.wrap(snapshot), &KeyRange::all(), &options).unwrap();
+            assert_eq!(found.len(), 3);
+            assert!(round <= 2 || meter.versions() < 300, "round {round}: {}", meter.versions());
+        }
+    }
+}
+
+#[test]
+fn skipped_deletion_counts_as_newer_data() {
+    let mut store = mostly_deleted();
+    let has_met_newer_data = |store: &Store, ms| {
+        let (batches, snapshot) = store.view();
+        let read = Read { hints: Some(store.ranges.hints(batches)), ..Read::at(at(ms)) };
+        let mut cursor =
+            read.cursor(&*snapshot, &KeyRange::all(), CursorOptions::default()).unwrap();
+        while cursor.next().unwrap().is_some() {}
+        cursor.has_met_newer_data()
+    };
+    assert!(!has_met_newer_data(&store, 5));
+
+    store.add(500, WriteKind::Delete, 9);
+    store.write();
+    assert!(has_met_newer_data(&store, 5));
+    assert!(!has_met_newer_data(&store, 9));
+}
+
+/// Records arrive at any timestamp, as from late commits and ingests, and also during scans. A scan
+/// may have an older snapshot than the one before it.
 /// In every second run, half of the deletes are puts that expire.
 #[test]
 fn hints_never_change_a_result() {
@@ -81,26 +137,32 @@ fn hints_never_change_a_result() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let mut store = Store::default();
-        let mut view = store.view();
+        let mut views = vec![store.view()];
         for now in (1..400).map(|step| 5000 + 100 * step) {
             let kind = [Put, Delete, Delete, Delete, Lock, Rollback][rng.range(0..6) as usize];
             let expires = seed % 2 == 1 && kind == Delete && rng.chance(0.5);
             let deadline_ms = expires.then(|| now - 3000 + rng.range(0..4000));
             let kind = if expires { Put } else { kind };
-            store.add_until(rng.range(0..16), kind, now - rng.range(0..3000), deadline_ms);
+            // Only a put or a delete can replace another one.
+            let ms =
+                (now - rng.range(0..3000)) / 2 * 2 + u64::from(matches!(kind, Lock | Rollback));
+            store.add_until(rng.range(0..16), kind, ms, deadline_ms);
             if rng.chance(0.5) {
                 store.write();
             }
             if rng.chance(0.7) {
-                view = store.view();
+                views.push(store.view());
             }
+            let view = &views[views.len().saturating_sub(1 + rng.range(0..3) as usize)];
 
             let start = rng.range(0..8);
             let range = KeyRange::new(name(start), name(start + rng.range(1..16)));
             let limit = rng.range(1..5) as usize;
             let options = ScanOptions { reverse: rng.chance(0.5), ..ScanOptions::limit(limit) };
             let ts = if rng.chance(0.3) { TimeStamp::MAX } else { at(now - rng.range(0..3000)) };
-            let plain = Read::at(ts);
+            let isolation =
+                if rng.chance(0.2) { Isolation::ReadCommittedCheckTs } else { Isolation::Snapshot };
+            let plain = Read { isolation, ..Read::at(ts) };
             let hinted = Read { hints: Some(store.ranges.hints(view.0)), ..plain };
             let scan = |read: Read<'_>| read.scan(&*view.1, &range, &options);
             match scan(hinted) {

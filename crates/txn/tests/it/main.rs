@@ -2,6 +2,7 @@
 //! tests, golden scripts, and searches for inconsistent histories.
 #![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
+mod batches;
 mod empty_ranges;
 mod gc;
 mod golden;
@@ -18,6 +19,7 @@ mod project4b;
 mod project4c;
 mod reads;
 mod resolved;
+mod rollbacks;
 mod sizes;
 mod steps;
 mod support;

@@ -4,7 +4,7 @@
 
 use engine::ColumnFamily;
 use txn::{
-    Error, KeyError, Lock, LockKind, ScanOptions, Write, WriteKind,
+    Error, KeyError, LastChange, Lock, LockKind, ScanOptions, Write, WriteKind,
     commands::{BatchRollback, CheckTxnStatus, ResolveLocks, TtlRule, TxnAction, TxnStatus},
     find_locks,
 };
@@ -18,6 +18,11 @@ use crate::{
 fn rollback(store: &mut Store, start_ts: u64, keys: &[u8]) -> Result<(), Error> {
     let keys = list(keys.iter().map(|key| [*key]));
     store.run(&BatchRollback { keys, start_ts: ts(start_ts) })
+}
+
+/// Returns the rollback record of a key that has never had a value.
+fn rollback_record(start_ts: TimeStamp, is_protected: bool) -> Write {
+    Write { last_change: LastChange::None, ..Write::rollback(start_ts, is_protected) }
 }
 
 fn check_txn_status(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp) -> TxnStatus {
@@ -61,7 +66,7 @@ fn test_rollback_4c() {
     store.put_prewritten([3], 100, [42]);
     rollback(&mut store, 100, &[3]).unwrap();
     assert_eq!((store.value([3], 100), store.lock([3])), (None, None));
-    assert_eq!(store.write([3], 100), Some(Write::rollback(ts(100), false)));
+    assert_eq!(store.write([3], 100), Some(rollback_record(ts(100), false)));
     assert_eq!(store.records().len(), 1);
 }
 
@@ -74,7 +79,7 @@ fn test_rollback_duplicate_keys_4c() {
     store.put_prewritten([15], 100, [51]);
     rollback(&mut store, 100, &[3, 15, 3]).unwrap();
     for key in [3, 15] {
-        assert_eq!(store.write([key], 100), Some(Write::rollback(ts(100), false)));
+        assert_eq!(store.write([key], 100), Some(rollback_record(ts(100), false)));
     }
     assert_eq!(store.records().len(), 2);
 }
@@ -85,7 +90,7 @@ fn test_rollback_duplicate_keys_4c() {
 fn test_rollback_missing_prewrite_4c() {
     let mut store = Store::new();
     rollback(&mut store, 100, &[3]).unwrap();
-    assert_eq!(store.write([3], 100), Some(Write::rollback(ts(100), false)));
+    assert_eq!(store.write([3], 100), Some(rollback_record(ts(100), false)));
     assert_eq!(store.records().len(), 1);
 }
 
@@ -138,7 +143,7 @@ fn test_check_txn_status_ttl_expired_4c() {
     assert_eq!(status.action, TxnAction::TtlExpireRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
     assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (0, 0));
-    assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
+    assert_eq!(store.write([3], start_ts.0), Some(rollback_record(start_ts, true)));
 }
 
 /// A status check returns the TTL of an unexpired lock and changes nothing. Ports TinyKV's
@@ -193,7 +198,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     let status = check_txn_status(&mut store, start_ts, ms(111));
     assert_eq!(status.action, TxnAction::LockNotExistRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
-    assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
+    assert_eq!(store.write([3], start_ts.0), Some(rollback_record(start_ts, true)));
     assert_eq!(store.records().len(), 1);
 }
 
@@ -235,7 +240,7 @@ fn test_resolve_rollback_4c() {
     let mut store = store_with_three_locks();
     resolve(&mut store, 100, 0);
     for key in [3, 7] {
-        assert_eq!(store.write([key], 100), Some(Write::rollback(ts(100), false)));
+        assert_eq!(store.write([key], 100), Some(rollback_record(ts(100), false)));
         assert_eq!((store.lock([key]), store.value([key], 100)), (None, None));
     }
     assert_eq!(store.lock([8]).unwrap().start_ts, ts(110));

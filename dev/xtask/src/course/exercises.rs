@@ -241,7 +241,7 @@ pub(super) const EXERCISES: [Exercise; 13] = [
             violates("An unknown transaction", "!self.rollback_if_not_exist", "false"),
             violates(
                 "An unknown transaction",
-                "actions::rollback_missing(changes, key, self.lock_ts, other_lock, overlapped, true);",
+                "actions::rollback_missing(changes, reader, key, start_ts, other_lock, overlapped, true)?;",
                 "",
             ),
             violates(

@@ -44,7 +44,8 @@ impl Attempt<'_> {
             None => None,
         };
         let was_locked = pessimistic.is_some();
-        if must_be_locked && !was_locked {
+        let is_lost = must_be_locked && !was_locked;
+        if is_lost {
             self.check_lost_lock(key)?;
         }
 
@@ -55,10 +56,19 @@ impl Attempt<'_> {
         } else if !was_locked {
             self.check_not_ended(key)?;
         }
-        self.check_assertion(mutation, key, skips_check)?;
+        // `check_lost_lock` has read the newest record, and has ruled out a conflict.
+        self.check_assertion(mutation, key, skips_check && !is_lost)?;
 
         let Some(kind) = mutation.op.lock_kind() else { return Ok(()) };
-        let lock = self.build_lock(key, kind, pessimistic, newest)?;
+        let mut lock = self.build_lock(key, kind, pessimistic, newest)?;
+        if !was_locked
+            && let Some((ts, write)) = self.reader.seek_write(key, TimeStamp::MAX)?
+            && ts > request.start_ts
+            && write.has_rollback()
+        {
+            // No check has excluded a commit below this rollback.
+            lock.rollback_ts.push(ts);
+        }
         self.write(key, mutation, lock, was_locked)
     }
 
@@ -190,7 +200,7 @@ impl Attempt<'_> {
 
             // The record is between `start_ts` and `for_update_ts`, so it is not a conflict.
             // However, this transaction's own rollback record may be below it.
-            if self.reader.txn_record(key, start_ts)?.is_rollback() {
+            if self.reader.is_rolled_back(key, start_ts)? {
                 return Err(conflict(ConflictReason::SelfRolledBack).into());
             }
             break;
@@ -206,6 +216,7 @@ pub(super) fn inherit(lock: &mut Lock, old: Lock) -> LastChange {
     lock.min_commit_ts = lock.min_commit_ts.max(old.min_commit_ts);
     lock.for_update_ts = lock.for_update_ts.max(old.for_update_ts);
     lock.sharing = old.sharing;
+    lock.rollback_ts = old.rollback_ts;
     old.last_change
 }
 

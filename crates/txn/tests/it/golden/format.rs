@@ -156,7 +156,11 @@ pub(crate) fn write(write: &Write) -> String {
     if write.has_overlapped_rollback {
         out += ", overlapped rollback";
     }
-    out + &last_change(write.last_change)
+    // `rollbacks.rs` checks the pointers of rollback records, which would clutter most traces.
+    if write.kind != WriteKind::Rollback {
+        out += &last_change(write.last_change);
+    }
+    out
 }
 
 fn last_change(last_change: LastChange) -> String {
