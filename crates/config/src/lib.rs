@@ -481,6 +481,7 @@ settings! {
     coprocessor: CoprocessorSettings {
         /// A region is split when it grows beyond this size. The default is 1.5 times
         /// `coprocessor.region-split-size`.
+        /// Old MVCC versions count only beyond seven times this size, or beyond 1 GiB.
         region_max_size "coprocessor.region-max-size": ByteSize = ByteSize::mib(144);
         /// The target size of the regions that a split produces. If you set
         /// `coprocessor.region-max-size`, the default is two thirds of that size.

@@ -38,6 +38,7 @@ use crate::{
     invariants::check_disjoint,
     merge_state::MergeState,
     snapshot::StoredSnapshot,
+    split_check::RecordKind,
     state::{self, ApplyState, PeerState, RegionState},
     store::put_witnessed_marks,
 };
@@ -78,6 +79,11 @@ pub trait StateMachine: Send {
     /// thread never applies such a command itself.
     fn is_slow(_command: &[u8]) -> bool {
         false
+    }
+
+    /// Classifies a value of the `write` column family for a split check at the Unix time `now_ms`.
+    fn record_kind(_record: &[u8], _now_ms: u64) -> RecordKind {
+        RecordKind::ShortPut
     }
 
     /// Called before a snapshot replaces a region's data. `safe_point` is the snapshot's GC safe

@@ -7,12 +7,19 @@
 //! region, so its result is exact.
 //!
 //! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
-//! column family.
+//! column family. The limits then ignore MVCC garbage up to an allowance (`split_check/usage.rs`).
+
+mod usage;
+
+use std::fmt;
 
 use engine::{ColumnFamily, Engine, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, RegionEpoch, RegionId, key};
 
+use self::usage::{Usage, Versions};
 use crate::error::Result;
+
+pub(crate) use self::usage::{allowance_percent, limit_with_garbage};
 
 /// The number of bytes to scan before asking the engine for a size estimate. Scanning this much is
 /// cheaper than an estimate.
@@ -76,6 +83,40 @@ pub enum KeyEncoding {
     Encoded,
 }
 
+/// The effect of a record of the `write` column family on its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordKind {
+    /// A lock or a rollback.
+    Unchanged,
+    /// A delete, or a put that has expired.
+    Deleted,
+    /// A put that contains its value.
+    ShortPut,
+    /// A put whose value is in the `default` column family.
+    LongPut,
+}
+
+/// How a split check interprets the stored pairs.
+#[derive(Clone, Copy)]
+pub struct Layout<'a> {
+    /// The encoding of the keys.
+    pub encoding: KeyEncoding,
+    /// Classifies a value of the `write` column family, if the keys are encoded.
+    pub record_kind: &'a dyn Fn(&[u8]) -> RecordKind,
+}
+
+impl Layout<'_> {
+    /// The layout of raw keys, which have no versions.
+    pub const RAW: Layout<'static> =
+        Layout { encoding: KeyEncoding::Raw, record_kind: &|_| RecordKind::ShortPut };
+}
+
+impl fmt::Debug for Layout<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Layout").field("encoding", &self.encoding).finish_non_exhaustive()
+    }
+}
+
 /// The kind of split check to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitCheckKind {
@@ -95,11 +136,29 @@ pub struct SplitCheck {
     pub size: u64,
     /// The approximate number of keys, or 0 if the region is empty or was not measured.
     pub keys: u64,
+    /// The part of `size` that a current read does not need.
+    pub garbage_bytes: u64,
+    /// The part of `keys` that a current read does not find.
+    pub garbage_keys: u64,
     /// Whether the size is the engine's estimate, which includes data that awaits compaction. The
-    /// key count is then extrapolated from the start of the region.
+    /// other numbers are then extrapolated from the start of the region.
     pub is_estimate: bool,
     /// The split keys, in ascending order and strictly inside the region.
     pub split_keys: Vec<Bytes>,
+}
+
+impl SplitCheck {
+    /// Returns whether the measured region is too large for `limits`.
+    pub(crate) fn reaches(&self, limits: &SplitLimits) -> bool {
+        let SplitCheck { size, keys, garbage_bytes, garbage_keys, .. } = *self;
+        Usage { bytes: size, keys, garbage_bytes, garbage_keys }
+            .reaches(limits.max_bytes, limits.max_keys)
+    }
+
+    fn exact(usage: Usage) -> SplitCheck {
+        let Usage { bytes, keys, garbage_bytes, garbage_keys } = usage;
+        SplitCheck { size: bytes, keys, garbage_bytes, garbage_keys, ..SplitCheck::default() }
+    }
 }
 
 /// A split check to run on a background thread.
@@ -122,12 +181,12 @@ impl SplitJob {
     ///
     /// # Errors
     /// Returns an error if the engine fails.
-    pub fn run(&self, engine: &dyn Engine, encoding: KeyEncoding) -> Result<SplitCheck> {
+    pub fn run(&self, engine: &dyn Engine, layout: Layout<'_>) -> Result<SplitCheck> {
         let limits = &self.limits;
         match self.kind {
-            SplitCheckKind::Scan => scan(engine, &self.range, limits, encoding),
-            SplitCheckKind::Limits => check(engine, &self.range, limits, encoding),
-            SplitCheckKind::Half => halve(engine, &self.range, encoding),
+            SplitCheckKind::Scan => scan(engine, &self.range, limits, layout),
+            SplitCheckKind::Limits => check(engine, &self.range, limits, layout),
+            SplitCheckKind::Half => halve(engine, &self.range, layout.encoding),
         }
     }
 
@@ -136,7 +195,7 @@ impl SplitJob {
     pub fn estimate(&self, engine: &dyn Engine) -> SplitCheck {
         let sizes = Cf::ALL.map(|cf| engine.approximate_size(cf.into(), &self.range).unwrap_or(0));
         let size = sizes.iter().sum::<u64>().max(1);
-        SplitCheck { size, keys: 1, is_estimate: true, split_keys: Vec::new() }
+        SplitCheck { size, keys: 1, is_estimate: true, ..SplitCheck::default() }
     }
 }
 
@@ -148,9 +207,9 @@ pub fn check(
     engine: &dyn Engine,
     range: &KeyRange,
     limits: &SplitLimits,
-    encoding: KeyEncoding,
+    layout: Layout<'_>,
 ) -> Result<SplitCheck> {
-    measure(engine, range, limits, encoding, ESTIMATE_AFTER_BYTES)
+    measure(engine, range, limits, layout, ESTIMATE_AFTER_BYTES)
 }
 
 /// Like [`check`], but reads all data in `range` instead of using the engine's estimate.
@@ -161,56 +220,67 @@ pub fn scan(
     engine: &dyn Engine,
     range: &KeyRange,
     limits: &SplitLimits,
-    encoding: KeyEncoding,
+    layout: Layout<'_>,
 ) -> Result<SplitCheck> {
-    measure(engine, range, limits, encoding, u64::MAX)
+    measure(engine, range, limits, layout, u64::MAX)
 }
 
 fn measure(
     engine: &dyn Engine,
     range: &KeyRange,
     limits: &SplitLimits,
-    encoding: KeyEncoding,
+    layout: Layout<'_>,
     estimate_after_bytes: u64,
 ) -> Result<SplitCheck> {
     let mut cursor = Cursor::new(&*engine.snapshot()?, range)?;
-    let mut finder = SplitKeyFinder::new(range, limits, encoding);
+    let mut finder = SplitKeyFinder::new(range, limits);
+    let mut versions = Versions::default();
+    let mut last = Vec::new();
+    let mut size = 0;
     let mut has_estimated = false;
     let mut next_snapshot_at = BYTES_PER_SNAPSHOT;
 
-    while let Some((key, bytes)) = cursor.pair() {
-        // Renew the engine snapshot periodically, but never between the versions of one key.
-        if finder.size >= next_snapshot_at && split_boundary(key, encoding) != finder.last {
-            next_snapshot_at = finder.size + BYTES_PER_SNAPSHOT;
-            let rest = KeyRange::new(Bytes::copy_from_slice(key), range.end.clone());
-            // A cursor holds one block of every SST in memory, so drop the old cursor before
-            // opening a new one.
-            drop(cursor);
-            cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
-            continue;
+    while let Some((cf, stored, value)) = cursor.pair() {
+        let key = split_boundary(stored, layout.encoding);
+        if key != last {
+            // Renew the engine snapshot periodically, but never between the versions of one key.
+            if size >= next_snapshot_at {
+                next_snapshot_at = size + BYTES_PER_SNAPSHOT;
+                let rest = KeyRange::new(Bytes::copy_from_slice(stored), range.end.clone());
+                // A cursor holds one block of every SST in memory, so drop the old cursor before
+                // opening a new one.
+                drop(cursor);
+                cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
+                continue;
+            }
+
+            finder.add(&last, std::mem::take(&mut versions).usage());
+            last.clear();
+            last.extend_from_slice(key);
         }
 
-        finder.add(key, bytes);
+        let bytes = (stored.len() + value.len()) as u64;
+        versions.add(layout, cf, value, bytes);
+        size += bytes;
         cursor.next()?;
 
         // Stop early if the engine's estimate shows that the region is within the limits.
-        if !has_estimated && finder.size >= estimate_after_bytes {
+        if !has_estimated && size >= estimate_after_bytes {
             has_estimated = true;
-            let mut size = 0;
+            let mut total = 0;
             for cf in Cf::ALL {
-                size += engine.approximate_size(ColumnFamily::from(cf), range)?;
+                total += engine.approximate_size(ColumnFamily::from(cf), range)?;
             }
-            let size = size.max(finder.size);
-            let keys =
-                (u128::from(finder.keys) * u128::from(size) / u128::from(finder.size)) as u64;
             // A size estimate that is too low only delays the split until the region has grown
-            // further. The key count is extrapolated from the start of the range, so it gets a
-            // margin.
-            if size < limits.max_bytes && keys < limits.max_keys / 3 * 2 {
-                return Ok(SplitCheck { size, keys, is_estimate: true, split_keys: Vec::new() });
+            // further, and too much garbage until the next scan. The key count gets a margin.
+            let estimate = (finder.total + versions.usage()).scaled_to(total.max(size));
+            if !estimate.reaches(limits.max_bytes, limits.max_keys / 3 * 2) {
+                return Ok(SplitCheck { is_estimate: true, ..SplitCheck::exact(estimate) });
             }
         }
     }
+
+    finder.add(&last, versions.usage());
     Ok(finder.finish())
 }
 
@@ -230,7 +300,7 @@ pub fn halve(engine: &dyn Engine, range: &KeyRange, encoding: KeyEncoding) -> Re
 
     let snapshot = engine.snapshot()?;
     let cursor = Cursor::new(&*snapshot, range)?;
-    let Some((first, _)) = cursor.pair() else { return Ok(SplitCheck::default()) };
+    let Some((_, first, _)) = cursor.pair() else { return Ok(SplitCheck::default()) };
     let first = split_boundary(first, encoding);
 
     // A split at the first key would leave the left half empty.
@@ -253,102 +323,65 @@ fn split_boundary(stored: &[u8], encoding: KeyEncoding) -> &[u8] {
     }
 }
 
-/// Picks split keys during a scan of a region's pairs.
+/// Picks split keys during a scan of a region's user keys.
 struct SplitKeyFinder<'a> {
     range: &'a KeyRange,
     limits: &'a SplitLimits,
-    encoding: KeyEncoding,
-    /// The previous pair's key, without its timestamp suffix.
-    last: Vec<u8>,
-    size: u64,
-    keys: u64,
+    total: Usage,
     /// The data scanned since the last split key.
-    current: Segment,
-    /// The segment that ends at the last split key.
-    previous: Segment,
+    current: Usage,
+    /// The data between the last two split keys.
+    previous: Usage,
     candidates: Vec<Bytes>,
 }
 
-/// The amount of data between two split keys.
-#[derive(Clone, Copy, Default)]
-struct Segment {
-    bytes: u64,
-    keys: u64,
-}
-
 impl<'a> SplitKeyFinder<'a> {
-    fn new(
-        range: &'a KeyRange,
-        limits: &'a SplitLimits,
-        encoding: KeyEncoding,
-    ) -> SplitKeyFinder<'a> {
+    fn new(range: &'a KeyRange, limits: &'a SplitLimits) -> SplitKeyFinder<'a> {
         SplitKeyFinder {
             range,
             limits,
-            encoding,
-            last: Vec::new(),
-            size: 0,
-            keys: 0,
-            current: Segment::default(),
-            previous: Segment::default(),
+            total: Usage::default(),
+            current: Usage::default(),
+            previous: Usage::default(),
             candidates: Vec::new(),
         }
     }
 
-    fn add(&mut self, stored: &[u8], bytes: u64) {
-        self.size += bytes;
-        self.current.bytes += bytes;
+    /// Adds a key, without its timestamp suffix, and the usage of all its versions.
+    fn add(&mut self, key: &[u8], usage: Usage) {
+        self.total = self.total + usage;
 
-        // Further versions of a key add only to the size.
-        let key = split_boundary(stored, self.encoding);
-        if key == self.last {
-            return;
-        }
-        let is_first = self.current.keys == 0;
-        self.keys += 1;
-        self.current.keys += 1;
-        self.last.clear();
-        self.last.extend_from_slice(key);
-
-        // The key that overflows a segment starts the next one.
+        // The key that overflows a part starts the next one.
         let SplitLimits { split_bytes, split_keys, .. } = *self.limits;
-        let is_full = self.current.bytes > split_bytes || self.current.keys > split_keys;
-        let can_split = !is_first && self.range.start < key;
+        let with_key = self.current + usage;
+        let is_full = with_key.exceeds(split_bytes, split_keys);
+        let can_split = self.current.keys > 0 && self.range.start < key;
         if is_full && can_split && self.candidates.len() < SPLIT_KEYS_MAX {
             self.candidates.push(Bytes::copy_from_slice(key));
-            self.previous =
-                Segment { bytes: self.current.bytes - bytes, keys: self.current.keys - 1 };
-            self.current = Segment { bytes, keys: 1 };
+            self.previous = std::mem::replace(&mut self.current, usage);
+        } else {
+            self.current = with_key;
         }
     }
 
     fn finish(mut self) -> SplitCheck {
         let SplitLimits { max_bytes, max_keys, .. } = *self.limits;
-        let is_large = |size: u64, keys: u64| size >= max_bytes || keys >= max_keys;
 
-        // Drop the last split key if the final two segments fit in one region.
-        let current = self.current;
-        let previous = self.previous;
-        if !is_large(current.bytes + previous.bytes, current.keys + previous.keys) {
+        // Drop the last split key if the final two parts fit in one region.
+        if !(self.previous + self.current).reaches(max_bytes, max_keys) {
             self.candidates.pop();
         }
-        if !is_large(self.size, self.keys) {
+        if !self.total.reaches(max_bytes, max_keys) {
             self.candidates.clear();
         }
-
-        SplitCheck {
-            size: self.size,
-            keys: self.keys,
-            is_estimate: false,
-            split_keys: self.candidates,
-        }
+        SplitCheck { split_keys: self.candidates, ..SplitCheck::exact(self.total) }
     }
 }
 
 /// Iterates over a range in all column families, merged in key order.
 struct Cursor {
     /// The iterators that are not exhausted.
-    iters: Vec<Box<dyn Iter>>,
+    iters: Vec<(Cf, Box<dyn Iter>)>,
 }
 
 impl Cursor {
@@ -357,7 +390,7 @@ impl Cursor {
         for cf in Cf::ALL {
             let mut iter = snapshot.scan(ColumnFamily::from(cf), range)?;
             if iter.seek_to_first()? {
-                iters.push(iter);
+                iters.push((cf, iter));
             }
         }
         Ok(Cursor { iters })
@@ -365,18 +398,18 @@ impl Cursor {
 
     /// Returns the index of the iterator with the smallest key.
     fn min_index(&self) -> Option<usize> {
-        (0..self.iters.len()).min_by(|a, b| self.iters[*a].key().cmp(self.iters[*b].key()))
+        (0..self.iters.len()).min_by(|a, b| self.iters[*a].1.key().cmp(self.iters[*b].1.key()))
     }
 
-    /// Returns the current key, and the combined size of the key and its value.
-    fn pair(&self) -> Option<(&[u8], u64)> {
-        let iter = &self.iters[self.min_index()?];
-        Some((iter.key(), (iter.key().len() + iter.value().len()) as u64))
+    /// Returns the current column family, key and value.
+    fn pair(&self) -> Option<(Cf, &[u8], &[u8])> {
+        let (cf, iter) = &self.iters[self.min_index()?];
+        Some((*cf, iter.key(), iter.value()))
     }
 
     fn next(&mut self) -> Result<()> {
         if let Some(at) = self.min_index()
-            && !self.iters[at].next()?
+            && !self.iters[at].1.next()?
         {
             self.iters.swap_remove(at);
         }

@@ -34,7 +34,7 @@ use crate::{
     config::StoreConfig,
     shell::{TickTimes, Views},
     snapshot::{Descriptor, Sending, Snapshots},
-    split_check::{KeyEncoding, SplitJob},
+    split_check::{Layout, SplitJob},
     store::{self, Input, Output, Request, RequestKind, Response, Store, Token, check_read},
 };
 
@@ -757,7 +757,7 @@ impl Cluster {
             ),
             Job::CheckSplit => {
                 let job = node.checks.pop_front().unwrap();
-                let found = job.run(&*node.engine, KeyEncoding::Raw);
+                let found = job.run(&*node.engine, Layout::RAW);
                 let found = found.unwrap_or_else(|_| job.estimate(&*node.engine));
                 let SplitJob { region_id, epoch, .. } = job;
                 Input::SplitChecked { region_id, epoch, found }

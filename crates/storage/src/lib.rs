@@ -43,6 +43,7 @@ mod regions;
 mod safe_point;
 mod seen;
 mod shell;
+mod sorted_reads;
 pub mod space;
 mod statistics;
 mod traffic;
@@ -61,6 +62,7 @@ pub use key_mode::{KeyModeGuard, KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
 pub use local::RawChange;
 pub use lock_policy::{LockDurability, LockPolicy};
+pub use machine::record_kind;
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{

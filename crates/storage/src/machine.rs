@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use engine::{Engine, Error, Snapshot};
 use raft_log::RaftLog;
-use raftstore::{StateMachine, apply::Changes, state::ApplyState};
-use txn::EmptyRanges;
+use raftstore::{StateMachine, apply::Changes, split_check::RecordKind, state::ApplyState};
+use txn::{EmptyRanges, Summaries, Write};
 use types::{
     ApiMode, Bytes, Cf, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints,
 };
@@ -34,6 +34,7 @@ pub(crate) struct CommandMachine {
     fences: FenceTracker,
     pub(crate) consistency: ConsistencyChecks,
     pub(crate) empty_ranges: Arc<EmptyRanges>,
+    pub(crate) summaries: Arc<Summaries>,
     pub(crate) lineage: Arc<Lineage>,
 }
 
@@ -43,6 +44,10 @@ impl StateMachine for CommandMachine {
     /// A range deletion reads the start of the range, and removes its keys from memory one by one.
     fn is_slow(command: &[u8]) -> bool {
         entry::is_range_deletion(command)
+    }
+
+    fn record_kind(record: &[u8], now_ms: u64) -> RecordKind {
+        record_kind(record, now_ms)
     }
 
     fn touch(command: &Bytes, snapshot: &dyn Snapshot) -> Result<(), Error> {
@@ -87,11 +92,13 @@ impl StateMachine for CommandMachine {
 
     fn after_replace(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<(), Error> {
         self.empty_ranges.on_replaced(range);
+        self.summaries.on_replaced(range);
         self.fences.reload(engine, range)
     }
 
     fn after_write(&mut self, engine: &dyn Engine) -> Result<(), Error> {
         self.empty_ranges.finish_batch();
+        self.summaries.finish_batch();
         self.fences.prune(engine)
     }
 
@@ -113,9 +120,10 @@ impl StateMachine for CommandMachine {
             self.execute(entry::decode(command).map_err(unreadable)?, changes)?
         };
 
+        self.summaries.before_write(changes.pushed());
         for change in changes.pushed() {
-            if let Modify::Put { cf: Cf::Write, key, .. } = change {
-                self.empty_ranges.before_put(key);
+            if let Modify::Put { cf: Cf::Write, key, value } = change {
+                self.empty_ranges.before_put(key, value);
             }
         }
         Ok(result)
@@ -135,6 +143,7 @@ impl CommandMachine {
             fences: FenceTracker::new(fences),
             consistency: ConsistencyChecks::default(),
             empty_ranges: Arc::default(),
+            summaries: Arc::default(),
             lineage: Arc::new(Lineage::new(log)),
         }
     }
@@ -213,5 +222,16 @@ impl CommandMachine {
             }
         }
         Ok(CommandResult::Removed(removed))
+    }
+}
+
+/// Classifies a value of the `write` column family for a split check at the Unix time `now_ms`. A raw
+/// value counts as a put. A wrong clock only changes when a region splits.
+pub fn record_kind(record: &[u8], now_ms: u64) -> RecordKind {
+    match Write::view(record) {
+        Ok(write) if !write.is_change() => RecordKind::Unchanged,
+        Ok(write) if !write.is_live_at(TimeStamp::compose(now_ms, 0)) => RecordKind::Deleted,
+        Ok(write) if write.short_value.is_none() => RecordKind::LongPut,
+        Ok(_) | Err(_) => RecordKind::ShortPut,
     }
 }

@@ -13,7 +13,7 @@ use std::mem;
 
 use crate::{
     apply::Written,
-    split_check::{SplitCheck, SplitCheckKind, SplitLimits},
+    split_check::{SplitCheck, SplitCheckKind, SplitLimits, allowance_percent, limit_with_garbage},
 };
 
 /// A region is due for another check once the data written since the last measurement reaches
@@ -51,6 +51,8 @@ pub(crate) struct ApproximateSize {
     changes: Changes,
     /// The last exact size and key count, plus all later puts. They are 0 if unknown, and saturate.
     bound: (u32, u32),
+    /// The MVCC garbage in the last exact size and key count, in percent of its allowance.
+    garbage: (u8, u8),
     /// The scan that is still owed for changes before the last check.
     owed_scan: Option<Urgency>,
     /// Whether the last measurement found the region within the limits.
@@ -113,6 +115,7 @@ impl ApproximateSize {
         self.is_check_stale |= is_measuring;
         if is_measuring || self.bytes >= limits.max_bytes || self.keys >= limits.max_keys {
             self.is_within_limits = false;
+            self.garbage = (0, 0);
         }
     }
 
@@ -132,10 +135,13 @@ impl ApproximateSize {
             || u64::from(self.changes.puts) >= limits.split_keys / CHANGE_DIVISOR
     }
 
-    /// Returns whether the region is certainly within the limits, whatever the engine estimates.
+    /// Returns whether the last exact size makes another scan needless, whatever the engine estimates.
     pub(crate) fn is_bounded_by(&self, limits: &SplitLimits) -> bool {
         let (bytes, keys) = self.bound;
-        bytes > 0 && bytes < narrow(limits.max_bytes) && keys < narrow(limits.max_keys)
+        let (garbage_bytes, garbage_keys) = self.garbage;
+        bytes > 0
+            && bytes < narrow(limit_with_garbage(limits.max_bytes, garbage_bytes))
+            && keys < narrow(limit_with_garbage(limits.max_keys, garbage_keys))
     }
 
     /// Returns whether the size is unknown, or a whole region's worth has been written since.
@@ -225,11 +231,11 @@ impl ApproximateSize {
 
     /// Keeps a check due if the result of one with wider limits exceeds `limits`.
     pub(crate) fn check_against(&mut self, limits: &SplitLimits, check: &SplitCheck) {
-        self.is_within_limits &= check.size < limits.max_bytes && check.keys < limits.max_keys;
+        self.is_within_limits &= !check.reaches(limits);
     }
 
     /// Records a measurement. Returns whether the size has changed enough to be reported at once.
-    pub(crate) fn record(&mut self, check: &SplitCheck) -> bool {
+    pub(crate) fn record(&mut self, limits: &SplitLimits, check: &SplitCheck) -> bool {
         self.is_within_limits = check.split_keys.is_empty();
         let old_bytes = self.bytes;
         let old_keys = self.keys;
@@ -244,6 +250,15 @@ impl ApproximateSize {
         if !check.is_estimate {
             let bytes = self.bytes_max();
             self.bound = (narrow(bytes), narrow(check.keys).saturating_add(self.changes.puts));
+            // A region that is too large must be scanned again until it splits.
+            self.garbage = if check.split_keys.is_empty() {
+                (
+                    allowance_percent(limits.max_bytes, check.garbage_bytes),
+                    allowance_percent(limits.max_keys, check.garbage_keys),
+                )
+            } else {
+                (0, 0)
+            };
         } else if (1..u32::MAX).contains(&self.bound.0) {
             self.bytes = self.bytes.min(self.bound.0.into());
             self.keys = self.keys.min(self.bound.1.into());
@@ -288,7 +303,7 @@ mod tests {
     fn check(size: &mut ApproximateSize, result: &SplitCheck) -> bool {
         assert_eq!(size.start_check(&SplitLimits::default()), Some(SplitCheckKind::Limits));
         assert!(size.finish_check().is_some());
-        size.record(result)
+        size.record(&SplitLimits::default(), result)
     }
 
     fn measured(result: &SplitCheck) -> ApproximateSize {
@@ -390,13 +405,35 @@ mod tests {
     }
 
     #[test]
+    fn garbage_postpones_the_next_scan_within_a_bound() {
+        let limits = SplitLimits::default();
+        let puts_until_scan = |live_mib: u64, garbage_mib: u64| {
+            let garbage_bytes = garbage_mib * MIB;
+            let found = SplitCheck { garbage_bytes, ..exact(live_mib * MIB + garbage_bytes, 800) };
+            let mut size = measured(&found);
+            (1..).find(|_| {
+                size.grow(Written { bytes: MIB, keys: 1, ..Written::default() });
+                !size.is_bounded_by(&limits)
+            })
+        };
+        assert_eq!(puts_until_scan(30, 0), Some(114));
+        assert_eq!(puts_until_scan(143, 400), Some(93));
+        assert_eq!(puts_until_scan(30, 1120), Some(254));
+
+        let split_keys = vec!["k".into()];
+        let oversized =
+            SplitCheck { garbage_bytes: 400 * MIB, split_keys, ..exact(550 * MIB, 800) };
+        assert!(!measured(&oversized).is_bounded_by(&limits));
+    }
+
+    #[test]
     fn deletion_during_a_scan_triggers_another_scan() {
         let mut size = measured(&exact(1000, 8));
         size.grow(deletes(4));
         assert!(size.start_scan(Urgency::High));
         size.grow(deletes(4));
         assert_eq!(size.finish_check(), Some(SplitCheckKind::Scan));
-        assert!(size.record(&exact(500, 4)));
+        assert!(size.record(&SplitLimits::default(), &exact(500, 4)));
         assert_eq!(size.scan_urgency(), Some(Urgency::High));
     }
 

@@ -22,7 +22,7 @@ use crate::{
     apply::{Prefetch, RangeJob, Task},
     error::{Error, Result},
     snapshot::Snapshots,
-    split_check::{KeyEncoding, SplitJob},
+    split_check::{KeyEncoding, Layout, RecordKind, SplitJob},
     state::ApplyState,
     store::{EntryFetch, Input},
 };
@@ -99,6 +99,8 @@ pub(super) struct JobContext {
     pub(super) log: raft_log::RaftLog,
     pub(super) snapshots: Snapshots,
     pub(super) key_encoding: KeyEncodingFn,
+    /// See [`StateMachine::record_kind`](crate::StateMachine::record_kind).
+    pub(super) record_kind: fn(&[u8], u64) -> RecordKind,
     pub(super) events: Arc<dyn Events>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) log_limiter: LogLimiter,
@@ -153,7 +155,10 @@ impl JobContext {
             }
             Job::CheckSplit(job) => {
                 let SplitJob { region_id, epoch, .. } = job;
-                let found = job.run(&*self.engine, (self.key_encoding)());
+                let now_ms = self.clock.wall_ms();
+                let record_kind = |record: &[u8]| (self.record_kind)(record, now_ms);
+                let layout = Layout { encoding: (self.key_encoding)(), record_kind: &record_kind };
+                let found = job.run(&*self.engine, layout);
                 let found = found.unwrap_or_else(|error| {
                     self.log("split check failed", Some(region_id), &error);
                     job.estimate(&*self.engine)

@@ -210,8 +210,16 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let clock = Arc::clone(&poll.clock);
         let log_limiter = LogLimiter::default();
         let log = poll.store.cx.log.clone();
-        let context =
-            JobContext { engine, log, snapshots, key_encoding, events, clock, log_limiter };
+        let context = JobContext {
+            engine,
+            log,
+            snapshots,
+            key_encoding,
+            record_kind: M::record_kind,
+            events,
+            clock,
+            log_limiter,
+        };
         Ok((handle, poll, queues, context))
     }
 

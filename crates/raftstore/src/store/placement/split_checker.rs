@@ -205,7 +205,7 @@ impl SplitChecker {
         }
 
         let is_measurement = kind.is_some_and(|kind| kind != SplitCheckKind::Half);
-        let should_report = is_measurement && peer.size.record(&check);
+        let should_report = is_measurement && peer.size.record(&cx.config.split, &check);
         if was_doubled && is_measurement {
             // A check with doubled limits finds no split keys for a region that is slightly too large.
             peer.size.check_against(&cx.config.split, &check);

@@ -6,7 +6,7 @@ use raft_log::Ticket;
 use raftstore::{
     Error,
     apply::{Applied, Prefetch, Task},
-    split_check::{KeyEncoding, SplitJob},
+    split_check::{KeyEncoding, Layout, SplitJob},
     store::{EntryFetch, Input},
 };
 use types::RegionId;
@@ -147,7 +147,9 @@ impl StoreProcess {
     ) -> StepResult {
         // `KeyEncoding::Encoded` strips the timestamp suffix from transactional keys. It also works
         // for the non-transactional clients' keys, which have no suffix and are left unchanged.
-        let found = job.run(&*context.disk.engine(), KeyEncoding::Encoded);
+        let record_kind = |record: &[u8]| storage::record_kind(record, 0);
+        let layout = Layout { encoding: KeyEncoding::Encoded, record_kind: &record_kind };
+        let found = job.run(&*context.disk.engine(), layout);
         let found = match found {
             Err(error) if is_corrupt_data(&error) => job.estimate(&*context.disk.engine()),
             found => found.or_violates("split check succeeds")?,
