@@ -30,7 +30,11 @@
 //!    below those of its own TTLs. A store enforces this for 1PC and async commit, and the client
 //!    for 2PC.
 
-use std::{collections::BTreeMap, ops::ControlFlow, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    time::Duration,
+};
 
 use types::{Bytes, Code, TimeStamp, limits, marks::mutant};
 
@@ -121,6 +125,8 @@ pub struct Commit {
     /// Whether the client has sent a request that may have committed the transaction: the commit of
     /// the primary key, or a prewrite with async commit or 1PC.
     may_be_decided: bool,
+    /// The keys that this transaction can never lock. If there is one, the transaction cannot commit.
+    rejected: BTreeSet<Bytes>,
     /// Whether the commit aborts if the locks that it is resolving are still live.
     yields_to_live_locks: bool,
     /// The reads to validate. They remain here, because each commit timestamp needs a validation.
@@ -175,6 +181,7 @@ impl Commit {
             pending_prewrite,
             min_commit_ts: TimeStamp::ZERO,
             may_be_decided: false,
+            rejected: BTreeSet::new(),
             yields_to_live_locks: false,
             reads: ReadSet::default(),
             state: State::FetchingMinCommitTs,
@@ -338,13 +345,19 @@ impl Commit {
 
         // Collect the locks to resolve. Any other key error ends the prewrite.
         let mut locks = Vec::new();
+        let is_one_request = response.errors.len() == 1;
         for error in response.errors {
             match error {
                 KeyError::Locked(lock) if self.must_yield_to(&lock) => {
                     return Err(yield_to_newer(self.plan.start_ts, &lock.key, lock.start_ts));
                 }
                 KeyError::Locked(lock) => locks.push(*lock),
-                error => return Err(to_client_error(&error, self.plan.start_ts)),
+                error => {
+                    let error = to_client_error(&error, self.plan.start_ts);
+                    let request = response.left.as_deref().filter(|_| is_one_request);
+                    self.note_rejected(&error, request);
+                    return Err(error);
+                }
             }
         }
         if !locks.is_empty() && self.is_mixed() {
@@ -372,6 +385,22 @@ impl Commit {
                 let then = Some(self.commit(locked_keys(&self.plan.mutations), commit_ts, false));
                 Ok(Output::Done(Finished { result: Ok(Some(commit_ts)), then }))
             }
+        }
+    }
+
+    /// Notes the keys that need no rollback, because `error` will also reject every delayed copy of
+    /// their prewrite. `request` is that prewrite, if it is known.
+    fn note_rejected(&mut self, error: &Error, request: Option<&Command>) {
+        let (Error::WriteConflict { key, .. } | Error::KeyExists { key }) = error else { return };
+        if !self.is_optimistic() {
+            return;
+        }
+
+        // A store locks all keys of a request or none. If regions have changed between two attempts, an
+        // earlier one may have left a lock, which readers resolve after its TTL.
+        self.rejected.insert(key.clone());
+        if let Some(Command::Prewrite(prewrite)) = request {
+            self.rejected.extend(locked_keys(&prewrite.mutations));
         }
     }
 
@@ -519,10 +548,11 @@ impl Commit {
     /// Handles a fatal `error`. Rolls the transaction back if it definitely has not committed. If
     /// it may have committed, checks its status.
     fn fail(&mut self, now: Duration, error: Error) -> Output<Finished> {
-        // After a write conflict, a missing role, a wrong mode or an invalid key, the prewrite can
-        // never succeed, so the failure is definite. After any other error, an earlier attempt may
-        // still be in flight and commit the transaction.
-        let is_definite = if mutant!("client_reports_undetermined_as_failed") {
+        // After a write conflict, a failed insert, a missing role, a wrong mode or an invalid key, the
+        // prewrite can never succeed, so the failure is definite. After any other error, an earlier
+        // attempt may still be in flight and commit the transaction.
+        let is_rejected = !self.rejected.is_empty();
+        let is_definite = if is_rejected || mutant!("client_reports_undetermined_as_failed") {
             true
         } else if self.may_be_decided {
             use Code::{
@@ -545,7 +575,7 @@ impl Commit {
         };
 
         if is_definite {
-            let then = self.rollback(&error);
+            let then = self.rollback();
             Output::Done(Finished { result: Err(error), then })
         } else {
             self.check_status(now, error)
@@ -554,18 +584,10 @@ impl Commit {
 
     /// Returns the rollback command for the transaction. The command covers every key that may be
     /// locked already, or that an in-flight prewrite may still lock.
-    fn rollback(&self, cause: &Error) -> Option<Command> {
+    fn rollback(&self) -> Option<Command> {
+        // On a hot key, a rollback record for every failed transaction would delay the others.
         let mut keys = locked_keys(&self.plan.mutations);
-        if let Error::WriteConflict { key, conflict_commit_ts, .. } = cause
-            // A failed validation has no conflict timestamp, and can name a key that is locked.
-            && *conflict_commit_ts != TimeStamp::ZERO
-            && self.is_optimistic()
-        {
-            // Skip the conflicting key, because this transaction has no lock on it and can never
-            // acquire one. On a hot key, writing a rollback record for every failed transaction
-            // would delay the other transactions.
-            keys.retain(|other| other != key);
-        }
+        keys.retain(|key| !self.rejected.contains(key));
         (!keys.is_empty()).then(|| Command::Rollback { keys, start_ts: self.plan.start_ts })
     }
 
@@ -668,7 +690,7 @@ impl Commit {
         let finished = match decision {
             Some(TimeStamp::ZERO) => {
                 let start_ts = self.plan.start_ts;
-                let then = self.rollback(&error);
+                let then = self.rollback();
                 let result = Err(match error {
                     Error::Undetermined { reason, .. } => Error::Aborted { start_ts, reason },
                     error => error,

@@ -503,6 +503,27 @@ fn yielding_txn_gets_conflict_despite_lock_on_primary() {
     }
 }
 
+/// The keys `m` and `n` share a region, and `b` is in another one.
+#[test]
+fn failed_insert_rolls_back_only_other_requests() {
+    for mode in MODES {
+        for (keys, rolled_back) in [(&["m", "n"][..], None), (&["b", "m", "n"], Some("b"))] {
+            let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
+            let mut txn = begin(&mut cluster, Locking::Optimistic, mode);
+            for key in keys {
+                txn.insert((*key).into(), "1".into()).unwrap();
+            }
+
+            let finished = cluster.drive(Commit::new(txn.commit_plan(), TIMEOUT, 3)).unwrap();
+            assert_eq!(finished.result, Err(Error::KeyExists { key: "m".into() }));
+            let start_ts = txn.commit_plan().start_ts;
+            let rollback =
+                rolled_back.map(|key| Command::Rollback { keys: vec![key.into()], start_ts });
+            assert_eq!(finished.then, rollback, "{mode:?}");
+        }
+    }
+}
+
 #[test]
 fn insert_checks_existence_even_after_delete() {
     for mode in MODES {
