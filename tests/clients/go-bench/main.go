@@ -162,6 +162,9 @@ func compareClusters(ctx context.Context, opts options, api string, regions int)
 			if err := compare(servers.ctx, opts, name, regions, systems, distributions[keys]); err != nil {
 				return fmt.Errorf("%s: %w", w.name, err)
 			}
+			if err := checkPremise(servers.ctx, scheduler, regions); err != nil {
+				return fmt.Errorf("after %s: %w", w.name, err)
+			}
 		}
 	}
 	return nil

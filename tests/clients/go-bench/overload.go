@@ -42,7 +42,7 @@ type operation func(ctx context.Context) error
 // measureOverload measures a light client beside a heavy one, and the effects of a surge. The
 // servers share CPU 0, and the clients share CPU 1. Each workload gets a new cluster, which is not
 // recovering from an earlier surge.
-func measureOverload(ctx context.Context, opts options, api string, width int) error {
+func measureOverload(ctx context.Context, opts options, api string, width int) (err error) {
 	servers, err := newServers(ctx, opts.dataDir)
 	if err != nil {
 		return err
@@ -65,6 +65,7 @@ func measureOverload(ctx context.Context, opts options, api string, width int) e
 	if err := split(ctx, opts.tinykv, api, scheduler, overloadRegions); err != nil {
 		return err
 	}
+	defer func() { err = errors.Join(err, checkPremise(ctx, scheduler, overloadRegions)) }()
 
 	if api == "txn" {
 		client, err := txnkv.NewClient([]string{scheduler})

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -86,7 +85,8 @@ func (s *servers) start(name, binary string, args ...string) error {
 }
 
 // startTinykv starts a scheduler and the stores, and waits until every region is fully replicated.
-// It returns the scheduler's address.
+// It returns the scheduler's address. Regions split and merge only on request, so a benchmark keeps
+// the region count that it has chosen.
 func (s *servers) startTinykv(binary string) (string, error) {
 	addresses, err := freeAddresses(1 + 2*replicas)
 	if err != nil {
@@ -97,24 +97,34 @@ func (s *servers) startTinykv(binary string) (string, error) {
 	}
 	scheduler := addresses[0]
 	if err := start("scheduler", "--roles", "scheduler", "--scheduler-addr", scheduler,
-		"--config", "schedule.leader-schedule-limit=64"); err != nil {
+		"--config", "schedule.leader-schedule-limit=64", "--config", "schedule.merge-schedule-limit=0"); err != nil {
 		return "", err
 	}
 	for i := range replicas {
 		err := start(fmt.Sprintf("store-%d", i+1), "--roles", "store", "--endpoints", scheduler,
-			"--addr", addresses[1+2*i], "--status-addr", addresses[2+2*i])
+			"--addr", addresses[1+2*i], "--status-addr", addresses[2+2*i],
+			"--config", "raftstore.split-region-check-tick-interval=0s",
+			"--config", "split.qps-threshold=0", "--config", "split.byte-threshold=0B")
 		if err != nil {
 			return "", err
 		}
 	}
 	return scheduler, waitFor(s.ctx, "tinykv replicas", func(ctx context.Context) error {
-		return checkReplicated(ctx, scheduler)
+		return checkRegions(ctx, scheduler, 1)
 	})
 }
 
-// checkReplicated returns an error unless every region has an up-to-date voter on each store. A new
-// cluster accepts writes with only one replica, which would inflate tinykv's throughput.
-func checkReplicated(ctx context.Context, scheduler string) error {
+// checkPremise returns an error if the cluster has lost its region count or its replicas during a
+// workload. Followers get time to catch up.
+func checkPremise(ctx context.Context, scheduler string, regions int) error {
+	return waitFor(ctx, "the benchmark's regions", func(ctx context.Context) error {
+		return checkRegions(ctx, scheduler, regions)
+	})
+}
+
+// checkRegions returns an error unless there are count regions, each with an up-to-date voter on every
+// store. A new cluster accepts writes with only one replica, which would inflate tinykv's throughput.
+func checkRegions(ctx context.Context, scheduler string, count int) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+scheduler+"/pd/api/v1/regions", nil)
 	if err != nil {
 		return err
@@ -137,8 +147,8 @@ func checkReplicated(ctx context.Context, scheduler string) error {
 	if err := json.NewDecoder(response.Body).Decode(&body); err != nil {
 		return fmt.Errorf("cannot parse the region list (%s): %w", response.Status, err)
 	}
-	if len(body.Regions) == 0 {
-		return errors.New("the cluster has no regions")
+	if len(body.Regions) != count {
+		return fmt.Errorf("the cluster has %d regions instead of %d", len(body.Regions), count)
 	}
 	for _, region := range body.Regions {
 		if len(region.Peers) != replicas || len(region.PendingPeers) > 0 || slices.Contains(region.Peers, peer{IsLearner: true}) {
