@@ -12,7 +12,7 @@ use anyhow::ensure;
 use crate::{
     browser,
     clients::{PYTEST, PYTHON, venv},
-    go_clients,
+    differential, go_clients,
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
@@ -65,12 +65,12 @@ fn javascript(root: &Path) -> anyhow::Result<u64> {
     Ok(listed.lines().count() as u64)
 }
 
-/// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on `tests/tidb` and
-/// on the files that are not tests. Returns the number of files.
+/// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on the TiDB runner,
+/// the differential tester and the files that are not tests. Returns the number of files.
 fn python(root: &Path) -> anyhow::Result<u64> {
     let cache = cache("lint")?;
     // mypy needs pytest to check the pytest plugin.
-    let python = venv(&cache, &format!("{PYTHON_TOOLS} {PYTEST}"))?;
+    let python = venv(&cache, &format!("{PYTHON_TOOLS} {PYTEST} {}", differential::STUBS))?;
     let tool = |name: &str| {
         let mut command = with_timeout(TIMEOUT, python.with_file_name(name));
         command.current_dir(root).env("RUFF_NO_CACHE", "true");
@@ -90,12 +90,13 @@ fn python(root: &Path) -> anyhow::Result<u64> {
     stream(tool("ruff").arg("check").args(&files))?;
     stream(tool("ruff").args(["format", "--diff"]).args(&files))?;
 
-    // The TiDB runner needs its own mypy run, because sql-diff also has a module `__main__`.
+    // Each program with a module `__main__` needs its own mypy run.
     let under = |dir: &str| Vec::from_iter(files.iter().filter(|file| file.starts_with(dir)));
     let runs = [
         ("mypy", PYTHON, sources),
         ("mypy-package", PACKAGE_PYTHON, under("packaging/python")),
         ("mypy-tidb", PYTHON, under("tests/tidb")),
+        ("mypy-differential", PYTHON, under(differential::DIR)),
     ];
     for (name, version, sources) in runs {
         let mut mypy = tool("mypy");

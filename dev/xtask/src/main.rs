@@ -19,6 +19,7 @@ mod ci;
 mod clients;
 mod cluster;
 mod course;
+mod differential;
 mod downstream;
 mod examples;
 mod faults;

@@ -8,7 +8,7 @@ use super::{
     Trigger::{Always, Never, Rotation},
 };
 use crate::{
-    bank, browser, checks, clients, course, downstream,
+    bank, browser, checks, clients, course, differential, downstream,
     faults::{self, Scenario},
     figures, fuzz, go_clients, lint, macos,
     package::{containers, smoke_test},
@@ -70,6 +70,9 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("node", Always, 0, "the Node.js example", |root, _| browser::example(root)),
     Suite::new("client-go", Always, 0, "TiKV's Go client", |root, _| bank::client_go(root))
         .needs(&[Program("go")]),
+    Suite::new("differential", Always, 1, "TiKV's recorded responses", |root, _| {
+        differential::run(root)
+    }),
     Suite::new("kill", Always, 0, "kill -9 of a store under load", |root, budget| {
         faults::store(root, Scenario::Kill, budget)
     })
