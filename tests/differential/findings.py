@@ -43,7 +43,7 @@ class Findings:
             entries = {it: entry for it, entry in entries.items() if it in repeated}
         self.seen += entries.values()
         new = [it for it, entry in entries.items() if entry not in self.known]
-        self.totals.update(sequences=1, steps=compared, different=bool(new))
+        self.totals.update(sequences=1, steps=compared, different=int(bool(new)))
 
         self.counts.update({it.fields for it in new})
         for it in new:
