@@ -30,9 +30,11 @@ struct Job {
     options: &'static [&'static str],
 }
 
-const JOBS: [(&str, Job); 8] = [
-    ("v1-txn", replay("v1-txn", &["--only", "realistic"])),
-    ("v1-txn, other", replay("v1-txn", &["--only", "edges", "arbitrary"])),
+/// The largest recording has three jobs, so that both cores stay busy until the end.
+const JOBS: [(&str, Job); 9] = [
+    ("v1-txn 1", replay("v1-txn", &["--only", "optimistic", "shared", "pipelined", "waits"])),
+    ("v1-txn 2", replay("v1-txn", &["--only", "pessimistic"])),
+    ("v1-txn 3", replay("v1-txn", &["--only", "edges", "arbitrary"])),
     ("v2-txn", replay("v2-txn", &["--batch"])),
     ("v1-raw", replay("v1-raw", &[])),
     ("v1ttl-raw", replay("v1ttl-raw", &["--batch"])),
