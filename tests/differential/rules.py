@@ -217,7 +217,7 @@ LISTED = (
         r"\S+/region/id/999999 (body differs|status is 404, not 200)",
     ),
     Listed("`operators/N` for a region", r"\S+/operators/\S+ status is 404, not 500"),
-    Listed("Settings in `config`", r"/pd/api/v1/config(/schedule)? body\S+ is missing"),
+    Listed("Settings in", r"/pd/api/v1/config(/schedule)? body\S+ is missing"),
     Listed(
         "Build details",
         r"/\S+ body\S*\.(git_hash|deploy_path|branch|build_time|hash|raft_bootstrap_time"
