@@ -178,23 +178,19 @@ impl Time {
 
     /// Returns whether the first timestamp of a new cluster must wait for more clocks. No earlier
     /// timestamp could expose a wrong one, and a start in the future cannot be undone.
-    ///
-    /// No store serves before it has reported, and no member leads before its voters have. Without
-    /// any report, this scheduler is therefore alone.
     pub(crate) fn awaits_first_majority(&self, nodes: Nodes<'_>, now: Now) -> bool {
-        if self.oracle.window_end_ms() > 0
-            || self.clocks.has_majority
-            || self.clocks.readings.is_empty()
-        {
+        if self.oracle.window_end_ms() > 0 || self.clocks.has_majority {
             return false;
         }
 
-        // Only tinykv's stores have an incarnation. Other stores never report a clock.
-        let stores = nodes.stores.values().filter(|known| {
-            known.incarnation.is_some() && known.store.state != StoreState::Tombstone
-        });
-        let members = nodes.members.values().map(|member| &member.address);
-        let mut expected = members.chain(stores.map(|known| &known.store.address));
+        // Only tinykv's stores report a clock. After a restart of the scheduler, they may not have yet.
+        let stores = nodes.stores.values().map(|known| &known.store);
+        let stores =
+            stores.filter(|store| store.binary().is_some() && store.state != StoreState::Tombstone);
+        // No member leads before its voters have reported, so a leader without any report is alone.
+        let members = nodes.members.values().filter(|_| !self.clocks.readings.is_empty());
+        let members = members.map(|member| &member.address);
+        let mut expected = members.chain(stores.map(|store| &store.address));
 
         let clocks = self.node_clocks(nodes, now).into_iter();
         let reported: BTreeSet<&str> =

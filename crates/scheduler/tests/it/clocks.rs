@@ -23,7 +23,12 @@ impl Cluster {
     }
 
     fn without_timestamps() -> Cluster {
-        let store = |id| Store { id: StoreId(id), address: format!("s{id}:1"), ..Store::default() };
+        let store = |id| Store {
+            id: StoreId(id),
+            address: format!("s{id}:1"),
+            git_hash: "tinykv-0.6.0".to_owned(),
+            ..Store::default()
+        };
         let records = [
             Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V2 },
             Record::Bootstrapped,
@@ -99,6 +104,8 @@ fn first_timestamp_waits_for_a_majority_of_the_clocks() {
     for (machine, error_ms) in [(0, HOUR_MS), (0, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
         let mut cluster = Cluster::without_timestamps();
         cluster.errors_ms[machine] = error_ms;
+        assert!(matches!(cluster.core.tso(cluster.now(), 1), Err(Error::Busy { .. })));
+
         let first = ClockSource::Store(StoreId(1));
         cluster.core.report_clock(cluster.now(), first, cluster.clock_ms(1));
         assert!(matches!(cluster.core.tso(cluster.now(), 1), Err(Error::Busy { .. })));

@@ -151,6 +151,8 @@ pub(super) struct Options {
     pub(super) has_serializable_txns: bool,
     /// Whether the clients run the workloads with TTLs and counters.
     pub(super) has_expiry: bool,
+    /// Whether the stores report their wall clocks to the scheduler.
+    pub(super) stores_report_clocks: bool,
     /// Whether the stores report their activity, so that the cluster can become idle.
     pub(super) has_idle_periods: bool,
     /// Whether every store has either the shortest or the longest election timeout.
@@ -249,6 +251,7 @@ impl Options {
             feed: None,
             has_serializable_txns: false,
             has_expiry: false,
+            stores_report_clocks: false,
             has_idle_periods: false,
             has_extreme_timeouts: false,
         };

@@ -82,7 +82,10 @@ impl Placement {
         let initialise = || -> scheduler::Result<()> {
             let _ = core.alloc_id(RESERVED_IDS)?;
             for (machine, store) in world.harness.stores.iter().enumerate() {
-                let _ = core.join(join_request(*store, machine, None), config)?;
+                let _ = core.join(
+                    join_request(self.options.stores_report_clocks, *store, machine, None),
+                    config,
+                )?;
             }
             for region in regions {
                 let leader = region.peers.first().copied();

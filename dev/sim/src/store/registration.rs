@@ -54,7 +54,12 @@ impl Clones {
         for (registrant, disks) in &self.0 {
             if rng.chance(0.1) {
                 let registration_state = begin_incarnation(disks, rng);
-                let mut request = join_request(registrant.store, world.len(), registration_state);
+                let mut request = join_request(
+                    world.harness.options.stores_report_clocks,
+                    registrant.store,
+                    world.len(),
+                    registration_state,
+                );
                 request.probe.is_duplicate = world.original_responds(registrant);
                 world.send_registration(*registrant, request);
             }
@@ -68,14 +73,18 @@ impl Clones {
     }
 }
 
-/// Builds a store's registration request.
+/// Builds a store's registration request. The scheduler expects clock reports only from stores that
+/// name their binary.
 pub(super) fn join_request(
+    reports_clock: bool,
     store: StoreId,
     machine: MachineId,
     registration_state: Option<RegistrationState>,
 ) -> JoinRequest {
+    let binary = if reports_clock { "tinykv-0.6.0" } else { "" };
     JoinRequest {
         store: Store {
+            git_hash: binary.to_owned(),
             id: store,
             address: format!("machine-{machine}:20160"),
             labels: vec![("zone".to_owned(), (machine % ZONES).to_string())],
@@ -109,7 +118,12 @@ impl World {
             let mut rng = self.fork_rng(machine);
             let disks = self.disk(machine);
             let registration_state = begin_incarnation(disks, &mut rng);
-            let request = join_request(self.harness.stores[machine], machine, registration_state);
+            let request = join_request(
+                self.harness.options.stores_report_clocks,
+                self.harness.stores[machine],
+                machine,
+                registration_state,
+            );
             self.harness.pending_joins.insert(machine, request);
         }
         self.retry_registration(machine);
@@ -209,6 +223,7 @@ impl StoreProcess {
             ..StoreStats::default()
         };
         let faults_ended = context.harness.faults_ended;
+        let reports_clock = context.harness.options.stores_report_clocks;
 
         let request: CoreRequest<Process> = Box::new(move |core, now| {
             // During the faults, the scheduler merges regions that the stores split again at once.
@@ -228,7 +243,7 @@ impl StoreProcess {
                 core.renew_registration(store_id, FeatureLevel::NEWEST, registration_state.clone());
             if matches!(renewal, Err(Error::StoreNotFound { .. })) {
                 // The scheduler was rolled back to before this store registered.
-                let joining = join_request(store_id, machine, registration_state);
+                let joining = join_request(reports_clock, store_id, machine, registration_state);
                 let joined = core.join(joining, ClusterConfig::default());
                 renewal = joined.map(|Response { after, .. }| Response { value: (), after });
             }
