@@ -18,6 +18,10 @@ const GAP_MAX: Duration = Duration::from_secs(10);
 /// A store samples its health at this interval, so no verdict can show a younger fault.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time within which a verdict shows a fault that stops a region: the store's progress timeout,
+/// and the delay before the scheduler believes a sick store.
+const DETECTION_MAX: Duration = Duration::from_secs(15);
+
 /// Checks health verdicts in both directions. `T` is the target of a request, such as a key range.
 #[derive(Debug)]
 pub struct HealthChecker<T> {
@@ -34,6 +38,16 @@ struct Outage {
     healthy_at: Option<Duration>,
     /// The time from which a verdict must show the outage.
     visible_at: Duration,
+    report: Report,
+}
+
+/// What the verdicts have said about an outage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Report {
+    Missing,
+    Shown,
+    /// The verdict has become healthy again, at a time at which it was allowed to.
+    Withdrawn,
 }
 
 impl<T> Default for HealthChecker<T> {
@@ -59,6 +73,7 @@ impl<T: Ord + Debug> HealthChecker<T> {
             last: now,
             healthy_at: None,
             visible_at: now + OUTAGE_MAX,
+            report: Report::Missing,
         });
         if let Some(healthy_at) = outage.healthy_at
             && sent_at >= healthy_at
@@ -74,13 +89,19 @@ impl<T: Ord + Debug> HealthChecker<T> {
     }
 
     /// Records the start of a fault. If the fault can affect a target, later failures of that target
-    /// say nothing about earlier verdicts, because it may have recovered in between.
+    /// say nothing about earlier verdicts, because it may have recovered in between. If the verdicts
+    /// have already shown an earlier fault and its end, they need time to detect the new one.
     pub fn on_fault(&mut self, now: Duration, can_affect: impl Fn(&T) -> bool) {
         self.allow_alarms();
         for (target, outage) in &mut self.outages {
             if can_affect(target) {
                 outage.healthy_at = None;
-                outage.visible_at = outage.visible_at.max(now + SAMPLE_INTERVAL);
+                let mut delay = SAMPLE_INTERVAL;
+                if outage.report == Report::Withdrawn {
+                    outage.report = Report::Missing;
+                    delay = DETECTION_MAX;
+                }
+                outage.visible_at = outage.visible_at.max(now + delay);
             }
         }
     }
@@ -100,11 +121,18 @@ impl<T: Ord + Debug> HealthChecker<T> {
     /// # Errors
     /// Returns a violation if the verdict is a false alarm.
     pub fn on_verdict(&mut self, now: Duration, problems: &[String]) -> Verdict {
-        if problems.is_empty() {
-            for outage in self.outages.values_mut().filter(|it| now >= it.visible_at) {
+        for outage in self.outages.values_mut() {
+            if !problems.is_empty() {
+                outage.report = Report::Shown;
+            } else if now >= outage.visible_at {
                 outage.healthy_at.get_or_insert(now);
+            } else if outage.report == Report::Shown {
+                outage.report = Report::Withdrawn;
             }
-        } else if let Some(repaired_at) = self.repaired_at
+        }
+
+        if let Some(repaired_at) = self.repaired_at
+            && !problems.is_empty()
             && now >= repaired_at + RECOVERY_MAX
         {
             let details = format!("repaired at {repaired_at:?}, but at {now:?}: {problems:?}");
@@ -175,6 +203,31 @@ mod tests {
         for (now, is_excused) in [(OUTAGE_MAX, true), (OUTAGE_MAX + SAMPLE_INTERVAL, false)] {
             let mut checker = after_doubtful_verdict();
             checker.on_fault(OUTAGE_MAX, |_| true);
+            checker.on_verdict(now, &[]).unwrap();
+            assert_eq!(checker.on_failure("a", now, now).is_ok(), is_excused);
+        }
+    }
+
+    #[test]
+    fn fault_after_a_reported_recovery_has_time_to_be_detected() {
+        let second = Duration::from_secs;
+        for (was_reported, verdict_at, is_excused) in
+            [(true, 34, true), (true, 35, false), (false, 34, false)]
+        {
+            let mut checker = HealthChecker::default();
+            for now in 0..verdict_at {
+                checker.on_failure("a", second(now), second(now)).unwrap();
+                match now {
+                    10 if was_reported => {
+                        checker.on_verdict(second(now), &["down".to_owned()]).unwrap()
+                    }
+                    15 => checker.on_verdict(second(now), &[]).unwrap(),
+                    20 => checker.on_fault(second(now), |_| true),
+                    _ => {}
+                }
+            }
+
+            let now = second(verdict_at);
             checker.on_verdict(now, &[]).unwrap();
             assert_eq!(checker.on_failure("a", now, now).is_ok(), is_excused);
         }

@@ -136,6 +136,7 @@ impl Scenario for Cluster {
             options.add_idle_periods(root, &mut swarm);
         }
         let wrong_clocks = WrongClocks::sample(root, settings, &mut swarm, &options);
+        options.stores_report_clocks = wrong_clocks.is_some();
         let stores = swarm.machines;
         let rules = Rules::sample(root, settings, stores, &mut options);
         let mut world_options = swarm.world_options(settings.text);
@@ -306,7 +307,10 @@ impl Scenario for Cluster {
                 self.placement.split_region(&mut self.world, self.clients.names(), region);
             }
             Action::RoundTrip if self.phase == Phase::Chaos => {
-                self.placement.drive_round_trip(&mut self.world, self.clients.names());
+                let names = self.clients.names();
+                if let Some(machine) = self.placement.drive_round_trip(&mut self.world, names) {
+                    self.record_fault_on(machine);
+                }
             }
             Action::SplitRegion(_) | Action::RoundTrip => {}
             Action::ReplaceScheduler => self.replace_scheduler(),
@@ -497,6 +501,7 @@ impl Cluster {
         if self.rng.chance(0.3) {
             let until = self.world.now() + log_uniform(&mut self.rng, 0.1e6, 10e6) as u64;
             self.world.with(machine, |process, _| process.stall_applier(until));
+            self.record_fault_on(machine);
         } else {
             let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In]);
             let delay = log_uniform(&mut self.rng, 1.0, 20_000.0) as u64;

@@ -14,6 +14,7 @@ use super::Placement;
 use crate::{
     store::{Action, clients::is_voter, world::World},
     swarm::SECOND,
+    world::MachineId,
 };
 
 /// The interval between progress checks, in microseconds.
@@ -34,8 +35,14 @@ pub(super) struct RoundTrip {
 }
 
 impl Placement {
-    /// Starts a round trip, or advances the one in progress.
-    pub(in crate::store) fn drive_round_trip(&mut self, world: &mut World, names: &[Bytes]) {
+    /// Starts a round trip, or advances the one in progress. Returns the machine whose applier it has
+    /// just stalled, if any.
+    pub(in crate::store) fn drive_round_trip(
+        &mut self,
+        world: &mut World,
+        names: &[Bytes],
+    ) -> Option<MachineId> {
+        let is_new = self.round_trip.is_none();
         self.round_trip = match self.round_trip.take() {
             Some(trip) if world.now() < trip.until => self.advance_round_trip(world, trip),
             Some(_) => None,
@@ -46,6 +53,9 @@ impl Placement {
             None => 1 + self.rng.range(0..2 * self.options.round_trip_interval),
         };
         world.schedule(delay, Action::RoundTrip);
+
+        let started = self.round_trip.as_ref().filter(|_| is_new)?;
+        world.harness.machine_of(started.store)
     }
 
     fn start_round_trip(&mut self, world: &mut World, names: &[Bytes]) -> Option<RoundTrip> {
