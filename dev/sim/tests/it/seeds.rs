@@ -214,7 +214,7 @@ fn liveness_mode_catches_all_its_mutants() {
         "a repaired cluster is healthy",
         "equal stores keep leading",
         "a slow disk is reported",
-        "a slow disk costs little throughput",
+        "needed followers keep up",
         "a slow disk costs little throughput",
         "needed followers keep up",
         "other regions are not delayed",
