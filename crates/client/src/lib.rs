@@ -72,12 +72,12 @@ pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 #[cfg(feature = "driver")]
 pub use ::tls::{Files as CertificateFiles, Security};
 #[cfg(feature = "driver")]
+#[doc(hidden)]
+pub use shell::{BulkChange, BulkWrite, Existing, admin, dial, scheduler, wire};
+#[cfg(feature = "driver")]
 #[doc(inline)]
 pub use shell::{
     Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
     RawExport, RegionInfo, Scanner, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Sum,
     Transaction, TxnClient, Watch, WrittenKeys,
 };
-#[cfg(feature = "driver")]
-#[doc(hidden)]
-pub use shell::{BulkChange, BulkWrite, Existing, admin, dial, scheduler, wire};

@@ -85,7 +85,12 @@ impl TxnClient {
         self.set(copy(key), None, Expiry::Never).await
     }
 
-    pub(super) async fn set(&self, key: Bytes, value: Option<Bytes>, expiry: Expiry) -> Result<TimeStamp> {
+    pub(super) async fn set(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        expiry: Expiry,
+    ) -> Result<TimeStamp> {
         let commit_ts = self.write(key, Write::Set(value, expiry)).await?;
         Ok(commit_ts.expect("an unconditional write should have a commit timestamp"))
     }
