@@ -96,10 +96,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if self.is_reset() && self.election_elapsed >= self.election_timeout {
             self.leader = 0;
         }
+
         if self.election_elapsed >= self.election_timeout + backoff
             && self.is_promotable()
             && !self.has_promised_not_to_vote()
         {
+            // Restart the timer even if the campaign cannot start, or every tick would retry it.
             self.election_elapsed = 0;
             self.start_campaign(Campaign::Timeout);
         }
@@ -136,6 +138,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if matches!(self.role, Role::Leader(_)) || !self.is_promotable() {
             return;
         }
+        assert!(!self.is_reset(), "a node that has lost its vote must not campaign");
+
         if self.term >= NUMBER_MAX || self.log.last_index() >= NUMBER_MAX / 2 {
             return; // Terms or indexes are nearly exhausted. A correct group never gets here.
         }
@@ -149,9 +153,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         }
 
+        // In a transfer, the voters have just heard from the leader, and would ignore a pre-vote.
         if campaign == Campaign::Timeout && self.config.pre_vote {
             self.become_pre_candidate();
             self.request_votes(campaign);
+            // A sole voter gets no response that would trigger the count.
             self.count_votes();
         } else {
             self.become_candidate();
@@ -174,6 +180,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.log.commit_to(index);
             return true;
         }
+
+        // One uncommitted change must not block the campaign, because only a leader can commit it.
+        // Campaigning is safe, because the quorums before and after a single change intersect.
         last.is_some_and(|index| index <= self.log.quorum_committed())
     }
 
@@ -193,6 +202,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Sends a vote or pre-vote request to every other voter. Sends nothing if the log cannot be
     /// read, in which case the election times out.
     fn request_votes(&mut self, campaign: Campaign) {
+        assert_eq!(self.leader, 0, "a node that follows a leader must not request votes");
+
         let Ok(last_term) = self.log.last_term() else { return };
         let last_index = self.log.last_index();
         let commit = self.log.committed();
@@ -208,6 +219,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             (self.term, body)
         };
 
+        // The requests wait for the fsync. Otherwise this node could collect votes for a log that a
+        // crash then shortens.
         let id = self.config.id;
         for to in self.conf.members() {
             if to != id && self.conf.is_voter(to) {
@@ -231,10 +244,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Ok(());
         }
 
+        // Any two quorums share a voter, so one vote per term allows at most one leader per term.
+        // The same candidate may ask again, because the first response may have been lost.
         let can_vote = self.vote == from || (self.vote == 0 && self.leader == 0);
+
+        // Every quorum also includes a voter that has each committed entry. That voter's rejection
+        // keeps a candidate without the entry from winning and overwriting it.
         let is_up_to_date =
             mutant!("vote_for_any_log") || self.log.is_up_to_date(last_index, last_term)?;
         let granted = (can_vote || mutant!("vote_twice")) && is_up_to_date;
+
+        // A rejection leaves the timer running. Otherwise a candidate that cannot win could keep
+        // this node from ever campaigning.
         if granted {
             self.vote = from;
             self.reset_election_timeout();
@@ -242,6 +263,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             sometimes!("raft: vote rejected because candidate log is behind");
         }
 
+        // A grant leaves only once the vote is durable, so a restart cannot cause a second vote.
         self.send(from, MessageBody::VoteResponse { granted });
         if !granted {
             self.send_committed(from, last_index);
@@ -267,7 +289,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// entry at `index` with `term`, commits all entries up to `index`.
     pub(crate) fn on_committed(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let is_leader = matches!(self.role, Role::Leader(_));
+        // An index that is already committed here still matters. A removed node holds back its
+        // removal until another node reports that entry as committed.
         let is_newer = index > self.log.committed().min(self.peer_commit);
+
+        // The sender need not be a leader. Two logs with the same term at an index are identical up
+        // to that index, so the local entries are the committed ones.
         if !is_leader && is_newer && self.log.match_term(index, term)? {
             sometimes!("raft: commit index learned from election message");
             self.record_peer_commit(index);
@@ -284,6 +311,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         last_index: u64,
         last_term: u64,
     ) -> Result<(), Error> {
+        assert!(term >= self.term, "a pre-vote from a stale term must not reach its handler");
+
+        // A grant is not recorded, so several nodes can get one. Only a real vote elects a leader.
         let can_vote =
             term > self.term || self.vote == from || (self.vote == 0 && self.leader == 0);
         // A voter with a fast disk times out early, and must not abort a slow election.
@@ -292,6 +322,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let granted =
             can_vote && !awaits_slow_votes && self.log.is_up_to_date(last_index, last_term)?;
 
+        // A grant echoes the requested term, which identifies the pre-vote that it belongs to. A
+        // rejection carries the local term, so that a sender that is behind catches up.
         let term = if granted { term } else { self.term };
         if term == 0 {
             return Ok(()); // Term 0 is not valid in a message, so send no response.
@@ -312,6 +344,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Handles a vote response for the current term.
     pub(crate) fn on_vote_response(&mut self, from: u64, granted: bool) -> Result<(), Error> {
+        // A pre-candidate still has the term of its last election, so this vote missed the timeout.
         if granted && matches!(self.role, Role::PreCandidate(_)) {
             self.record_late_vote();
         }
@@ -346,6 +379,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn count_own_vote(&mut self) {
         let id = self.config.id;
         let Role::Candidate(votes) = &mut self.role else { return };
+
+        // Writes complete in order, and a candidate accepts no entries.
+        assert_eq!(
+            self.log.persisted(),
+            self.log.last_index(),
+            "a candidate's log must be durable once its vote is"
+        );
         votes.record(id, true);
         self.count_votes();
     }
@@ -362,6 +402,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             VoteResult::Pending => {}
             VoteResult::Lost => {
                 sometimes!("raft: election lost");
+                // The term stays the same, so the node keeps its vote and cannot cast another.
                 self.become_follower(self.term, 0);
             }
             VoteResult::Won if is_pre_vote => {
@@ -371,7 +412,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             // Wait until the candidate's own vote is durable. A leader sends messages without
             // waiting for its writes, so its term and vote must already be on disk.
             VoteResult::Won if votes.get(self.config.id) != Some(true) => {}
-            VoteResult::Won => self.become_leader(),
+            VoteResult::Won => {
+                assert!(self.log.is_term_durable, "a leader's term must be durable");
+                self.become_leader();
+            }
         }
     }
 
@@ -388,6 +432,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         self.election_elapsed = 0;
         self.election_backoff = 0;
+
+        // Renew the promise not to vote before any response is queued. The leader's lease relies
+        // on that promise as soon as the response arrives.
         self.ticks_since_leader = 0;
         Ok(())
     }
@@ -398,6 +445,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
 
+        // A leader that can send but not receive would otherwise block the group forever. Its
+        // heartbeats keep the followers from voting, and it can commit nothing.
         let is_quorum_active = quorum::has_quorum(&self.conf, |member| {
             member == id || leader.get(member).is_some_and(|progress| progress.is_active)
         });

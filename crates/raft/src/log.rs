@@ -256,6 +256,7 @@ impl<S: Storage> Log<S> {
             return Ok(self.last_stable_term);
         }
 
+        // Storage may still hold the log that an unstable snapshot has replaced.
         match self.unstable_snapshot {
             Some((base, term)) if index == base => Ok(term),
             Some((base, _)) if index < base => Err(StorageError::Compacted),
@@ -271,6 +272,7 @@ impl<S: Storage> Log<S> {
     pub(crate) fn match_term(&self, index: u64, term: u64) -> Result<bool, StorageError> {
         match self.term(index) {
             Ok(found) => Ok(found == term),
+            // If a failed read counted as a mismatch, it could truncate acknowledged entries.
             Err(StorageError::Failed(reason)) => Err(StorageError::Failed(reason)),
             Err(StorageError::Compacted | StorageError::Unavailable) => Ok(false),
         }
@@ -327,7 +329,7 @@ impl<S: Storage> Log<S> {
 
     /// Appends an entry to the end of the log.
     pub(crate) fn push(&mut self, entry: Entry) {
-        debug_assert_eq!(entry.index, self.last_index() + 1, "log indexes must be contiguous");
+        assert_eq!(entry.index, self.last_index() + 1, "log indexes must be contiguous");
         if entry.kind == EntryKind::ConfChange {
             self.conf_changes.push_back(entry.index);
         }
@@ -336,9 +338,11 @@ impl<S: Storage> Log<S> {
 
     /// Removes all entries from `index` onwards.
     pub(crate) fn truncate(&mut self, index: u64) {
-        debug_assert!(index > self.quorum_committed, "cannot truncate committed entries");
+        assert!(index > self.quorum_committed, "cannot truncate committed entries");
         while self.conf_changes.pop_back_if(|change| *change >= index).is_some() {}
 
+        // Storage keeps the removed entries until a Ready overwrites them. Lowering `offset` hides
+        // them from all reads until then.
         if index < self.offset {
             self.unstable.clear();
             self.undelivered = Vec::new();
@@ -366,11 +370,13 @@ impl<S: Storage> Log<S> {
         &mut self,
         mut entries: Vec<Entry>,
     ) -> Result<AppendOutcome, StorageError> {
+        // A delayed or duplicated append may end before the log does. Truncating after it would
+        // drop acknowledged entries, so only a conflict truncates.
         let Some(first_new) = self.find_first_new(&entries)? else {
             return Ok(AppendOutcome::Appended);
         };
 
-        // If the log has another entry at that index, remove it and all that follow it.
+        // The entries after a conflict build on the conflicting entry, so they must go with it.
         if first_new <= self.last_index() {
             if first_new <= self.quorum_committed {
                 return Ok(AppendOutcome::Diverged { index: first_new });
@@ -434,6 +440,7 @@ impl<S: Storage> Log<S> {
         last_index: u64,
         last_term: u64,
     ) -> Result<bool, StorageError> {
+        // The term decides first, because an isolated leader can grow a long uncommitted log.
         let local = (self.last_term()?, self.last_index());
         Ok((last_term, last_index) >= local)
     }
@@ -441,7 +448,7 @@ impl<S: Storage> Log<S> {
     /// Marks all entries up to `index` as committed. Returns whether [`Log::committed`] advanced.
     /// The commit index never decreases.
     pub(crate) fn commit_to(&mut self, index: u64) -> bool {
-        debug_assert!(index <= self.last_index(), "cannot commit past the end of the log");
+        assert!(index <= self.last_index(), "cannot commit past the end of the log");
         self.quorum_committed = self.quorum_committed.max(index);
 
         // Stop before the first conf change that the durable commit index does not cover.
@@ -458,6 +465,8 @@ impl<S: Storage> Log<S> {
     /// changes up to `index`.
     fn advance_durable_commit(&mut self, index: u64) {
         self.durable_commit = self.durable_commit.max(index);
+
+        // A conf change stays listed until it is also applied, because it blocks campaigns.
         let finished = self.durable_commit.min(self.applied);
         while self.conf_changes.pop_front_if(|change| *change <= finished).is_some() {}
         self.commit_to(self.quorum_committed);
@@ -467,11 +476,9 @@ impl<S: Storage> Log<S> {
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         let index = snapshot.meta.index;
         let term = snapshot.meta.term;
-        debug_assert!(
-            index > self.quorum_committed,
-            "snapshot must be newer than the commit index"
-        );
+        assert!(index > self.quorum_committed, "snapshot must be newer than the commit index");
 
+        // Truncate first, so that in-flight writes of the old log confirm no uncommitted entries.
         self.truncate(self.quorum_committed + 1);
         self.conf_changes.clear();
         self.unstable.clear();
@@ -487,6 +494,9 @@ impl<S: Storage> Log<S> {
     /// snapshot, and must have no unstable entries.
     pub(crate) fn restore_prefix(&mut self, snapshot: Snapshot) {
         let index = snapshot.meta.index;
+        assert!(index >= self.delivered, "snapshot must not undo delivered entries");
+        assert!(self.unstable.is_empty(), "entries that outlive a snapshot must be durable");
+
         while self.conf_changes.pop_front_if(|change| *change <= index).is_some() {}
         self.quorum_committed = self.quorum_committed.max(index);
         self.committed = self.committed.max(index);
@@ -514,7 +524,11 @@ impl<S: Storage> Log<S> {
     /// Returns the entries and snapshot to persist next, and marks them as submitted.
     pub(crate) fn submit_unstable(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
         let snapshot = self.pending_snapshot.take().map(|snapshot| *snapshot);
-        let start = (self.submitted + 1).saturating_sub(self.offset) as usize;
+        assert!(self.offset <= self.submitted + 1, "stable entries must have been submitted");
+
+        // The entries stay in memory until they are durable, so that a leader can replicate them
+        // without reading from storage.
+        let start = (self.submitted + 1 - self.offset) as usize;
         let mut entries = std::mem::take(&mut self.spare);
         entries.reserve_exact(self.unstable.len() - start);
         self.clone_unstable(start..self.unstable.len(), &mut entries);
@@ -531,6 +545,10 @@ impl<S: Storage> Log<S> {
         submitted_at: u64,
     ) {
         let last = self.submitted;
+        assert!(
+            self.writes.back().is_none_or(|write| write.number < number && write.last <= last),
+            "a write must cover all earlier writes"
+        );
         self.writes.push_back(Write { number, last, snapshot, hard_state, submitted_at });
     }
 
@@ -545,6 +563,8 @@ impl<S: Storage> Log<S> {
         let mut durable_hard_state = None;
         while let Some(write) = self.writes.pop_front_if(|write| write.number <= number) {
             durable_hard_state = Some(write.hard_state);
+
+            // The indexes are compared because a newer snapshot may have arrived during this write.
             if self.unstable_snapshot.is_some_and(|(index, _)| index == write.snapshot) {
                 self.unstable_snapshot = None;
                 self.applied = self.applied.max(write.snapshot);
@@ -556,6 +576,7 @@ impl<S: Storage> Log<S> {
                 self.persisted = self.persisted.max(write.last);
             }
         }
+        assert!(self.persisted <= self.submitted, "a write must not confirm truncated entries");
 
         if let Some(hard_state) = durable_hard_state {
             self.advance_durable_commit(hard_state.commit);
@@ -568,6 +589,10 @@ impl<S: Storage> Log<S> {
             self.keep_for_delivery(entry);
         }
         self.offset += durable as u64;
+        assert!(
+            self.unstable.front().is_none_or(|entry| entry.index == self.offset),
+            "unstable entries must start at the offset"
+        );
 
         durable_hard_state
     }
@@ -618,6 +643,7 @@ impl<S: Storage> Log<S> {
     /// at that index and all later entries.
     pub(crate) fn deliver(&mut self, count: usize, held_removal: Option<u64>) {
         self.delivered += count as u64;
+        assert!(self.delivered <= self.committed, "cannot deliver uncommitted entries");
         self.held_removal = held_removal.and_then(NonZeroU64::new);
     }
 
@@ -632,6 +658,8 @@ impl<S: Storage> Log<S> {
             return None;
         }
 
+        // A quorum can commit an entry before this node has persisted it. If the entry were applied
+        // then, a crash could leave the state machine ahead of the log.
         let mut high = if mutant!("apply_before_persist") {
             self.committed
         } else {

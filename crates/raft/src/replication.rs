@@ -98,6 +98,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Subtracts the newly delivered `committed` entries from the leader's uncommitted size.
     pub(crate) fn reduce_uncommitted_size(&mut self, committed: &[Entry]) {
         let Role::Leader(leader) = &mut self.role else { return };
+        // Entries of earlier terms were never added to the total.
         for entry in committed.iter().filter(|entry| entry.index >= leader.term_start_index) {
             leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(entry.data.len());
         }
@@ -168,6 +169,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         entries: Vec<Entry>,
         commit: u64,
     ) -> Result<(), Error> {
+        assert_eq!(self.leader, from, "only the leader of the current term may change the log");
+
         // The log does not record the initial configuration, so a new node needs a snapshot first.
         let is_new = self.conf.voters.is_empty() && self.conf == ConfState::default();
         if is_new || self.needs_snapshot() {
@@ -193,9 +196,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return self.send_append_response(from, index, Some(hint));
         }
 
+        // A correct leader has every committed entry. A conflict with one means that some node has
+        // lost durable state, and accepting the append would spread that loss.
         if let AppendOutcome::Diverged { index } = self.log.truncate_and_append(entries)? {
             return Err(Error::Divergence { from, index });
         }
+        assert!(matched <= self.log.last_index(), "cannot acknowledge entries that the log lacks");
 
         // Local entries after `matched` may differ from the leader's, so they must not be
         // committed.
@@ -263,12 +269,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if let Some(hint) = reject {
             return self.on_append_rejected(from, index, hint);
         }
+
+        // A match index past the log would count towards the quorum of entries that are proposed
+        // later, and that the follower has never received.
         if index > last || index < commit {
             return Err(Error::Malformed(
                 "append response index is past the leader's log or below its own commit index",
             ));
         }
 
+        // Responses can be reordered, so an older one must not lower what the leader knows.
         progress.committed = progress.committed.max(commit);
         progress.sent_commit = progress.sent_commit.max(progress.committed);
         self.on_append_accepted(from, index)
@@ -308,6 +318,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let search_from = hint.index.min(index.saturating_sub(1));
         let (probe_index, _) = self.log.find_conflict_by_term(search_from, hint.term)?;
         progress.become_probe(probe_index + 1, false);
+        assert!(
+            progress.next <= index,
+            "each rejection must move the probe back, or it never ends"
+        );
         leader.must_send_appends = true;
         Ok(())
     }
@@ -327,6 +341,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             {
                 progress.become_replicate();
             }
+            // A late acknowledgement of an older append says nothing about the snapshot. Resuming
+            // from it would find the entries compacted, and send a second snapshot.
             ProgressState::Snapshot { index, .. } if index <= progress.matched => {
                 progress.become_replicate();
             }
@@ -349,15 +365,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// without this rule.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
+
+        // The leader sends entries before its own fsync, so it counts only for what is on its disk.
+        // A quorum of followers can commit an entry without it.
         let quorum_index = quorum::quorum_value(&self.conf, |id| {
             leader.get(id).map_or(0, |progress| progress.matched)
         });
+
+        // An older entry can be on a quorum and still be overwritten, by a candidate whose last
+        // entry has a higher term. No such candidate wins once a quorum has an entry of this term.
         if quorum_index < leader.term_start_index && !mutant!("commit_older_term_by_counting") {
             return;
         }
 
         if self.log.commit_to(quorum_index) {
             leader.must_send_appends = true;
+
+            // The lease runs from the append, not from now. The followers' promises not to vote
+            // began when the entry arrived, which may be long before their acknowledgements did.
             if let Some(append_tick) = leader.append_times.append_tick(quorum_index) {
                 leader.reads.extend_lease(append_tick);
             }
@@ -403,6 +428,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn tick_snapshots(&mut self) {
         let timeout = u64::from(self.config.snapshot_ticks);
         let Role::Leader(leader) = &mut self.role else { return };
+
+        // A follower gets no appends while its snapshot is in flight, so a lost report of the
+        // outcome would stall it for the rest of the term.
         for progress in &mut leader.progress {
             if let ProgressState::Snapshot { sent_at, .. } = progress.state
                 && timeout > 0
@@ -480,7 +508,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let round = leader.reads.begin_round(now, committed, &self.config);
 
         // A heartbeat has no log consistency check, so its commit index is capped at the match
-        // index.
+        // index. Beyond that index, the follower could commit the leftovers of a deposed leader.
         for progress in leader.progress.iter().filter(|progress| progress.id != id) {
             let commit = committed.min(progress.matched);
             let body = MessageBody::Heartbeat { commit, round };
@@ -495,9 +523,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn on_heartbeat(&mut self, from: u64, commit: u64, round: u64) -> Result<(), Error> {
+        assert_eq!(self.leader, from, "only the leader of the current term may send heartbeats");
+
+        // `commit` never exceeds what this node has acknowledged, so a shorter log has lost
+        // entries. Capping the index would hide the loss from a leader that counts on them.
         let last = self.log.last_index();
         if commit > last {
-            // `commit` never exceeds what this node has acknowledged.
             return Err(Error::EntriesLost { from, index: commit });
         }
         self.record_peer_commit(commit);
@@ -515,6 +546,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
+
+        // A response to a future round would confirm reads without proving that this node leads.
         if round > leader.reads.last_round() {
             return Err(Error::Malformed("heartbeat response for a round that has not started"));
         }
@@ -592,6 +625,8 @@ fn should_send_append<S: Storage>(
     }
 
     let has_entries = progress.next <= log.last_index();
+    // A follower commits only as far as an append reaches. Without the cap, the leader would keep
+    // sending empty appends for a commit index that they cannot deliver.
     let has_commit = progress.sent_commit < commit_to_send.min(progress.next - 1);
 
     match &progress.state {
@@ -621,6 +656,11 @@ fn build_append<S: Storage>(
     }
 
     let index = progress.next - 1;
+    assert!(
+        progress.matched <= index && index <= log.last_index(),
+        "an append must start between the follower's match index and the end of the log"
+    );
+
     // All entries from `term_start_index` onwards have the leader's term, so no log lookup is
     // needed.
     let log_term = if index >= term_start_index { term } else { log.term(index)? };
@@ -644,6 +684,7 @@ fn build_append<S: Storage>(
     let last = index + entries.len() as u64;
     progress.sent_commit = progress.sent_commit.max(commit.min(last));
     match &mut progress.state {
+        // Further appends would depend on the same guess, and be rejected along with this one.
         ProgressState::Probe { is_paused } => *is_paused = true,
         ProgressState::Replicate { inflights, must_probe } => {
             *must_probe = false;
@@ -652,7 +693,7 @@ fn build_append<S: Storage>(
                 progress.next = last + 1;
             }
         }
-        ProgressState::Snapshot { .. } => {}
+        ProgressState::Snapshot { .. } => unreachable!("no append is sent during a snapshot"),
     }
 
     Ok(Some(MessageBody::Append { index, log_term, entries, commit }))
@@ -665,6 +706,8 @@ fn build_snapshot<S: Storage>(
     log: &Log<S>,
     now: u64,
 ) -> Option<MessageBody> {
+    // The follower ignores a snapshot below its commit index. After a snapshot that ends before the
+    // start of the log, it would need another one.
     let min_index = progress.committed.max(log.first_index() - 1);
     let Ok(snapshot) = log.storage.snapshot(min_index, progress.id) else {
         progress.become_probe(progress.next, true);
