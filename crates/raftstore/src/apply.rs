@@ -373,11 +373,14 @@ impl<M: StateMachine> Applier<M> {
                 self.batch.reserve(batch_ops);
             }
             self.run_task(task, &mut results)?;
+
+            // A flush is safe between tasks, because each one leaves its apply state in the batch.
             if self.batch.len() >= SHARED_BATCH_OPS {
                 self.flush()?;
             }
         }
 
+        // The caller responds to clients with these results, so later reads must find the writes.
         self.flush()?;
         self.pending.shrink_to(SHARED_BATCH_OPS);
         self.machine.after_write(&*self.engine)?;
@@ -424,6 +427,7 @@ impl<M: StateMachine> Applier<M> {
             }
             Task::Finish(result) => {
                 results.extend(self.finish_job(result)?);
+                // A released task may depend on another job too, so it must be admitted again.
                 for task in self.deferred.on_job_finished() {
                     self.run_task(task, results)?;
                 }
@@ -449,6 +453,7 @@ impl<M: StateMachine> Applier<M> {
             Task::ShortenPromise { ticks } => state::put_promise_ticks(&mut self.batch, ticks),
             Task::SaveWitnessedMarks(marks) => put_witnessed_marks(&mut self.batch, &marks),
             Task::CompactTombstones(regions) => {
+                // The compaction reads from the engine, which lacks the region states in the batch.
                 self.flush()?;
                 crate::tombstones::compact(&*self.engine.snapshot()?, &mut self.batch, regions)?;
             }
@@ -515,6 +520,9 @@ impl<M: StateMachine> Applier<M> {
         for (position, entry) in entries.iter().enumerate() {
             let index = entry.index;
             let term = entry.term;
+
+            // Not every command is idempotent, so an entry must not run twice. Raft delivers
+            // ahead of the applier, so entries can also follow a removal or a halt.
             if index <= replica.applied.index || replica.is_removed || replica.is_halted {
                 continue;
             }
@@ -526,8 +534,10 @@ impl<M: StateMachine> Applier<M> {
                 return Err(Error::Gap { region: region_id, applied, base: index - 1 });
             }
 
+            let epoch = replica.region.epoch;
             let outcome = match entry.kind {
                 EntryKind::Normal => {
+                    // All regions share the applier, so one read from disk would delay them all.
                     let mut apply =
                         || self.apply_normal(replica, entry, &mut effects, &mut written);
                     let outcome =
@@ -537,26 +547,42 @@ impl<M: StateMachine> Applier<M> {
                     match outcome {
                         Err(Error::Engine(engine::Error::NotInMemory)) => {
                             sometimes!("store: applier defers entries that need the disk");
+                            assert_eq!(
+                                replica.region.epoch, epoch,
+                                "an entry that will run again must not have changed its region"
+                            );
                             let entries = entries[position..].to_vec();
                             self.deferred
                                 .on_miss(replica, Task::Entries { region_id, peer_id, entries });
                             break;
                         }
+                        // The other replicas can read their copies and apply the entry. Rejecting
+                        // or skipping it here would make this replica diverge from them.
                         Err(Error::Engine(error)) if error.is_corrupt_data() => {
                             replica.is_halted = true;
                             effects.push(Effect::Halted);
                             break;
                         }
+                        // A merge lacks its source's data, so its entry does not count as applied.
                         Ok(_) if replica.is_halted => break,
                         outcome => outcome?,
                     }
                 }
                 EntryKind::ConfChange => {
+                    // Other replicas may be able to decode the entry, so it cannot be skipped.
                     let change = ConfChange::decode(&entry.data)
                         .map_err(|error| Error::corrupt(region_id, error))?;
                     Some(self.apply_conf_change(replica, change, &mut effects)?)
                 }
             };
+
+            // A proposer retries a rejected command, and relies on it having had no effect.
+            assert!(
+                replica.region.epoch == epoch || matches!(outcome, Some(Outcome::Changed(_))),
+                "only a successful admin command may change the region epoch"
+            );
+
+            // A rejected entry advances the applied index too, because every replica rejects it.
             replica.applied = ApplyState { index, term };
             if let Some(outcome) = outcome {
                 results.push(EntryResult { index, term, outcome });
@@ -569,6 +595,8 @@ impl<M: StateMachine> Applier<M> {
             }
         }
 
+        // The applied index shares a batch with the data. If a crash could keep one without the
+        // other, the restart would skip entries or apply them twice.
         state::put_apply_state(&mut self.batch, region_id, replica.applied);
         Ok(Applied { region_id, peer_id, state: replica.applied, results, effects, written })
     }
@@ -581,16 +609,23 @@ impl<M: StateMachine> Applier<M> {
         effects: &mut Vec<Effect>,
         written: &mut Written,
     ) -> Result<Option<Outcome<M::Response>>> {
+        // Commands derive their own log index from the apply state.
+        assert_eq!(entry.index, replica.applied.index + 1, "entries must be applied in log order");
+
         let region_id = replica.region.id;
         let payload =
             Payload::decode(&entry.data).map_err(|error| Error::corrupt(region_id, error))?;
 
         match payload {
             Payload::Noop => Ok(None),
+            // The target of the merge may already serve these keys on another store. It would miss
+            // any write that is applied here.
             _ if replica.is_sealed() => {
                 sometimes!("store: entry is rejected because its region is sealed");
                 Ok(Some(Outcome::Merging))
             }
+            // The leader checked the epoch when it proposed the write, but a split may have been
+            // ahead of it in the log. A conf change moves no keys, so only the version matters.
             Payload::Write { version, .. }
                 if version != replica.region.epoch.version
                     && !mutant!("write_applied_after_a_split") =>
