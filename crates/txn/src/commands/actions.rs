@@ -33,6 +33,11 @@ pub(super) fn commit_lock(
     lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
+    // Cleanup takes `commit_ts` from the stored lock, so no check of the request has covered it.
+    check_commit_ts(lock.start_ts, commit_ts)?;
+
+    // The record and the release share one atomic batch. A reader that found neither the lock nor
+    // the record would miss a committed write.
     let remainder = lock.remainder();
     commit_holder(changes, reader, key, lock, commit_ts)?;
     changes.replace_lock(key, remainder);
@@ -47,6 +52,12 @@ pub(super) fn commit_holder(
     lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
+    // Lookups of a transaction's record stop at its start timestamp. They would miss a commit below
+    // it, and the transaction could then be rolled back as well.
+    assert!(lock.start_ts < commit_ts, "a transaction must commit after it starts");
+
+    // Rollback records may exist above this commit. A reader that followed their pointers to the
+    // previous change would skip this one.
     if !lock.rollback_ts.is_empty() && changes_value(&lock) {
         last_change::point_to_change(changes, reader, key, commit_ts)?;
     }
@@ -58,6 +69,8 @@ pub(super) fn commit_holder(
 /// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock gets
 /// no record.
 fn record_commit(changes: &mut Changes, key: &Key, lock: Lock, commit_ts: TimeStamp) -> Result<()> {
+    // A reader may have ignored this lock because it could only commit above the reader's
+    // timestamp. A lower commit would change a snapshot that has already been read.
     if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_below_min_commit_ts") {
         return Err(KeyError::CommitTsExpired {
             start_ts: lock.start_ts,
@@ -68,6 +81,8 @@ fn record_commit(changes: &mut Changes, key: &Key, lock: Lock, commit_ts: TimeSt
         .into());
     }
 
+    // A lock that changes no value needs a record too. Concurrent writers must conflict with it,
+    // and the record of a primary is the only proof that its transaction has committed.
     let skips_record = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
     if let Some(kind) = lock.write_kind()
         && !skips_record
@@ -109,11 +124,17 @@ pub(super) fn record_rollback(
 ) -> Result<()> {
     match reader.txn_record(key, lock.start_ts)? {
         TxnRecord::None { overlapped } => {
+            // GC finds values through their commit records, so it would never remove this one.
             if lock.kind == LockKind::Put && lock.short_value.is_none() {
                 changes.delete_value(key, lock.start_ts);
             }
+
+            // Releasing the lock is not enough. A delayed copy of the prewrite could lock the key
+            // again, and the transaction could commit after another client has seen it aborted.
             let last_change = reader.last_change_at(key, lock.start_ts)?;
             put_rollback(changes, key, lock.start_ts, overlapped, is_protected, last_change);
+
+            // Rollbacks above this lock got no pointer while it could still commit below them.
             last_change::point_newest(changes, reader, key, lock.start_ts, LastChange::Unknown)?;
         }
         // The transaction has already ended, so this lock is a stale pessimistic lock. Keep the
@@ -143,6 +164,13 @@ pub(super) fn rollback_missing(
     overlapped: Option<Write>,
     is_protected: bool,
 ) -> Result<()> {
+    assert!(
+        other_lock.as_ref().is_none_or(|lock| lock.start_ts != start_ts),
+        "a rollback must not leave the transaction's own lock, which could still commit"
+    );
+
+    // The other transaction may yet commit a change below this record. A pointer to the current
+    // last change would then lead readers past it.
     let earlier = other_lock.filter(|lock| overlapped.is_none() && can_commit_by(lock, start_ts));
     let last_change = if earlier.as_ref().is_some_and(changes_value) {
         LastChange::Unknown
@@ -185,10 +213,16 @@ fn put_rollback(
     is_protected: bool,
     last_change: LastChange,
 ) {
+    assert!(
+        overlapped.as_ref().is_none_or(|write| write.start_ts != start_ts),
+        "a transaction that already has a record must not be rolled back"
+    );
     if mutant!("txn_rollback_leaves_no_record") {
         return;
     }
 
+    // Async commit and 1PC compute their commit timestamps, so one can equal this start timestamp.
+    // Both records then have the same key, and overwriting the commit would lose its write.
     let record = match overlapped {
         None => Write { last_change, ..Write::rollback(start_ts, is_protected) },
         Some(write) => Write { has_overlapped_rollback: true, ..write },

@@ -59,6 +59,24 @@ fn rollback_after_gc_does_not_resurrect_data() {
     assert_eq!(store.must_get("k", 100), None);
 }
 
+/// Cleanup commits a single-key async commit at the timestamp in its lock, which may be corrupt.
+#[test]
+fn cleanup_rejects_a_lock_that_would_commit_before_its_start() {
+    for min_commit_ts in [0, 9, 10] {
+        let mut store = Store::new();
+        let lock = Lock {
+            use_async_commit: true,
+            min_commit_ts: ts(min_commit_ts),
+            ..Lock::new(LockKind::Delete, bytes("k"), ts(10), 0)
+        };
+        store.put_lock("k", &lock);
+
+        let cleanup = Cleanup { key: bytes("k"), start_ts: ts(10), current_ts: ts(0) };
+        assert!(matches!(key_error(store.run(&cleanup)), KeyError::InvalidRequest(_)));
+        assert_eq!(store.lock("k"), Some(lock));
+    }
+}
+
 /// A command that reads or rolls back at a timestamp must raise `max_ts` to that timestamp before
 /// its snapshot is taken.
 #[test]
