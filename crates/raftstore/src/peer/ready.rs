@@ -251,13 +251,20 @@ impl Peer {
             let result = match outcome.take_if(|_| is_match) {
                 // A different entry was committed at this index, so the proposal failed.
                 None => Err(self.not_leader()),
-                Some(Outcome::Written(response)) => Ok(Response::Written(response)),
-                Some(Outcome::Changed(regions)) => Ok(Response::Changed(regions)),
-                Some(Outcome::EpochNotMatch) => Err(self.epoch_not_match()),
-                Some(Outcome::Merging) => Err(self.merge_in_progress()),
-                Some(Outcome::Rejected(reason)) => Err(self.invalid(reason)),
+                Some(outcome) => self.result_of(outcome),
             };
             out.push(Output::Reply { token, result });
+        }
+    }
+
+    /// Converts the outcome of an applied entry to the result for its proposer.
+    fn result_of<A>(&self, outcome: Outcome<A>) -> Result<Response<A>, RegionError> {
+        match outcome {
+            Outcome::Written(response) => Ok(Response::Written(response)),
+            Outcome::Changed(regions) => Ok(Response::Changed(regions)),
+            Outcome::EpochNotMatch => Err(self.epoch_not_match()),
+            Outcome::Merging => Err(self.merge_in_progress()),
+            Outcome::Rejected(reason) => Err(self.invalid(reason)),
         }
     }
 

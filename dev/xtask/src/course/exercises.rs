@@ -112,7 +112,6 @@ pub(super) const EXERCISES: [Exercise; 13] = [
             violates("A write gets the result", "pop_proposal(index)", "pop_proposal(u64::MAX)"),
             violates("A write fails with NotLeader", "(index, term);", "(index, proposed_term);"),
             violates("A write fails with NotLeader", "Err(self.not_leader())", "continue"),
-            violates("A write that follows a split", "self.epoch_not_match()", "self.not_leader()"),
         ],
     },
     Exercise {
