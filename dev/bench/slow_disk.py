@@ -10,7 +10,7 @@ import os
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,14 @@ SIZE = 8 << 30
 QUEUE_DEPTH = 128
 
 
+def evict(files: Iterable[Path]) -> None:
+    """Evicts those of the files from the page cache that are large."""
+    for path in files:
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            if path.stat().st_size > 1 << 20:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 class DelayedFile(mfusepy.Operations):
     use_ns = True
 
@@ -31,6 +39,7 @@ class DelayedFile(mfusepy.Operations):
         # A request occupies the device for the longer of these two times.
         self.seconds_per_request = multiprocessing.RawValue("d")
         self.seconds_per_byte = multiprocessing.RawValue("d")
+        self.busy_seconds = multiprocessing.RawValue("d")
         self.free_at = 0.0
         self.mutex = threading.Lock()
         self.mounted = multiprocessing.Event()
@@ -56,6 +65,7 @@ class DelayedFile(mfusepy.Operations):
             now = time.monotonic()
             start = max(now, self.free_at)
             self.free_at = start + busy
+            self.busy_seconds.value += busy
         time.sleep(start - now + self.delay.value)
 
     def serve(self, path: Path) -> None:
@@ -72,7 +82,9 @@ class SlowDisk:
         delayed = folder / "delayed"
         delayed.touch()
         self.file = DelayedFile(image)
-        server = multiprocessing.Process(target=self.file.serve, args=[delayed], daemon=True)
+        # Only a fork inherits the open image.
+        fork = multiprocessing.get_context("fork")
+        server = fork.Process(target=self.file.serve, args=[delayed], daemon=True)
         server.start()
         assert self.file.mounted.wait(30), "FUSE did not mount the file"
         stack.callback(server.join)
@@ -90,10 +102,11 @@ class SlowDisk:
 
     def evict(self) -> None:
         """Evicts the large files from the page cache."""
-        for path in filter(Path.is_file, self.path.rglob("*")):
-            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                if path.stat().st_size > 1 << 20:
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        evict(filter(Path.is_file, self.path.rglob("*")))
+
+    def busy_seconds(self) -> float:
+        """Returns the time for which requests have occupied the limited device."""
+        return self.file.busy_seconds.value
 
     @contextlib.contextmanager
     def limited(
