@@ -34,19 +34,33 @@ func randomValue() []byte {
 	return value
 }
 
-// forEachKey calls visit concurrently with every multiple of step that is a key's index.
-func forEachKey(step int, visit func(index int) error) error {
-	var failures [clients]error
+func randomValues(count int) [][]byte {
+	values := make([][]byte, count)
+	for i := range values {
+		values[i] = randomValue()
+	}
+	return values
+}
+
+// forEach calls visit with each number below count. Worker w gets the numbers that are w modulo
+// workers, and stops at its first error.
+func forEach(count, workers int, visit func(number int) error) error {
+	failures := make([]error, workers)
 	var group sync.WaitGroup
-	for id := range clients {
+	for id := range workers {
 		group.Go(func() {
-			for index := id * step; index < keyCount && failures[id] == nil; index += clients * step {
-				failures[id] = visit(index)
+			for number := id; number < count && failures[id] == nil; number += workers {
+				failures[id] = visit(number)
 			}
 		})
 	}
 	group.Wait()
-	return errors.Join(failures[:]...)
+	return errors.Join(failures...)
+}
+
+// forEachKey calls visit concurrently with every multiple of step that is a key's index.
+func forEachKey(step int, visit func(index int) error) error {
+	return forEach((keyCount+step-1)/step, clients, func(number int) error { return visit(number * step) })
 }
 
 // loadTinykv writes all keys to the tinykv cluster.

@@ -11,6 +11,11 @@
 //	go-bench -tinykv PATH [-etcd PATH] [-rounds N] [-duration D] [-warmup D] [-data-dir DIR]
 //		[-regions LIST] [-keys LIST] [-workloads LIST] [-overload]
 //
+// Two subcommands serve the benchmark beside TiKV, which starts its own clusters:
+//
+//	go-bench traffic -scheduler ADDRESS [FLAGS]
+//	go-bench delay LISTEN_PORT:TARGET_PORT...
+//
 // The module in the etcd directory builds the pinned etcd server.
 package main
 
@@ -37,16 +42,18 @@ import (
 )
 
 const (
-	clients    = 64
-	keyBytes   = 40
-	valueBytes = 256
-	keyPrefix  = "tinykv-bench:"
+	clients   = 64
+	keyBytes  = 40
+	keyPrefix = "tinykv-bench:"
 	// keysPerClient gives about the 100,000 keys that `tinykv bench` uses by default. Clients do
 	// not share keys, so transactions never conflict and every error fails the run.
 	keysPerClient = 1600
 	// drainTimeout limits how long requests may stay in flight after a measurement ends.
 	drainTimeout = 30 * time.Second
 )
+
+// valueBytes is the size of every value. Only a flag of `traffic` changes it.
+var valueBytes = 256
 
 // options holds the command-line flags.
 type options struct {
@@ -62,6 +69,13 @@ type options struct {
 var figures = map[string]float64{}
 
 func main() {
+	log.SetLevel(zap.FatalLevel) // client-go logs to standard output.
+	subcommands := map[string]func([]string) error{"traffic": runTraffic, "delay": runDelay}
+	if len(os.Args) > 1 && subcommands[os.Args[1]] != nil {
+		exitOn(subcommands[os.Args[1]](os.Args[2:]))
+		return
+	}
+
 	var opts options
 	flag.StringVar(&opts.tinykv, "tinykv", "", "`path` of the tinykv binary (required)")
 	flag.StringVar(&opts.etcd, "etcd", "etcd", "`path` of the etcd binary")
@@ -78,11 +92,11 @@ func main() {
 		flag.Usage()
 		os.Exit(2)
 	}
-	log.SetLevel(zap.FatalLevel) // client-go logs to standard output.
-	err := run(opts)
-	if err == nil {
-		err = json.NewEncoder(os.Stdout).Encode(map[string]any{"figures": figures})
-	}
+	exitOn(run(opts))
+	exitOn(json.NewEncoder(os.Stdout).Encode(map[string]any{"figures": figures}))
+}
+
+func exitOn(err error) {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
 		os.Exit(1)

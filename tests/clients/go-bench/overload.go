@@ -30,8 +30,8 @@ const (
 	// capacityPeriods is the length of the capacity measurement. On a shared machine, the throughput
 	// of single periods differs by almost a factor of two.
 	capacityPeriods = 6
-	// recoveryTimeout is how long the stores may take to recover.
-	recoveryTimeout = time.Minute
+	// recoveryPeriods is how long the stores may take to recover.
+	recoveryPeriods = 12
 	// failFast is the request source or the user agent with which a client asks to fail fast.
 	failFast = "fail_fast"
 )
@@ -107,7 +107,7 @@ type variant struct {
 // surge measures the capacity with op, and then the goodput and the recovery time of each variant.
 func surge(ctx context.Context, opts options, name string, op operation, variants ...variant) error {
 	// Cold caches and routes would understate the capacity.
-	closedLoop(ctx, op, 0, opts.duration)
+	closedLoop(ctx, op, clients, 0, opts.duration)
 
 	// Busy loops slow the servers down, so that the client is not the bottleneck.
 	for range 16 {
@@ -118,7 +118,7 @@ func surge(ctx context.Context, opts options, name string, op operation, variant
 		defer stop()
 	}
 
-	capacity := closedLoop(ctx, op, opts.duration, capacityPeriods*opts.duration)
+	capacity := closedLoop(ctx, op, clients, opts.duration, capacityPeriods*opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
@@ -147,7 +147,7 @@ func surgeOnce(ctx context.Context, op operation, capacity float64, period time.
 	offer := func(load float64, duration time.Duration) <-chan float64 {
 		share := make(chan float64, 1)
 		group.Go(func() {
-			share <- float64(len(openLoop(ctx, op, load*capacity, 0, duration))) / duration.Seconds() / capacity
+			share <- float64(len(openLoop(ctx, op, load*capacity, 0, duration, surgeDeadline))) / duration.Seconds() / capacity
 		})
 		time.Sleep(duration)
 		return share
@@ -161,6 +161,7 @@ func surgeOnce(ctx context.Context, op operation, capacity float64, period time.
 		fmt.Println("the surge did not overload the stores")
 	}
 
+	recoveryTimeout := recoveryPeriods * period
 	for recovery := period; recovery <= recoveryTimeout; recovery += period {
 		current := offer(0.5, period)
 		if <-previous >= 0.5*servedShare {
@@ -184,7 +185,7 @@ func neighbours(ctx context.Context, opts options, scheduler string, client *raw
 			group.Go(func() {
 				// Failed operations count as the slowest.
 				const rate = 50
-				latencies := openLoop(ctx, op, rate, 2*opts.warmup, opts.duration)
+				latencies := openLoop(ctx, op, rate, 2*opts.warmup, opts.duration, surgeDeadline)
 				slices.Sort(latencies)
 				result[i] = surgeDeadline
 				if middle := int(rate * opts.duration.Seconds() / 2); middle < len(latencies) {
@@ -217,19 +218,19 @@ func neighbours(ctx context.Context, opts options, scheduler string, client *raw
 func flood(ctx context.Context, scheduler string) error {
 	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
 	if err == nil {
-		closedLoop(ctx, rawBatch(client, 200), 0, time.Hour)
+		closedLoop(ctx, rawBatch(client, 200), clients, 0, time.Hour)
 	}
 	return err
 }
 
 // closedLoop returns the successful operations per second in the duration after the warm-up. That
 // excludes the last operations, which can spend seconds in a backoff.
-func closedLoop(ctx context.Context, op operation, warmup, duration time.Duration) float64 {
+func closedLoop(ctx context.Context, op operation, workers int, warmup, duration time.Duration) float64 {
 	start := time.Now()
 	end := warmup + duration
 	var succeeded atomic.Int64
 	var group sync.WaitGroup
-	for range clients {
+	for range workers {
 		group.Go(func() {
 			for time.Since(start) < end && ctx.Err() == nil {
 				err := op(ctx)
@@ -245,7 +246,7 @@ func closedLoop(ctx context.Context, op operation, warmup, duration time.Duratio
 
 // openLoop starts operations at a fixed rate. It returns the latencies of those that started after
 // the warm-up, and met their deadline.
-func openLoop(ctx context.Context, op operation, rate float64, warmup, duration time.Duration) []time.Duration {
+func openLoop(ctx context.Context, op operation, rate float64, warmup, duration, deadline time.Duration) []time.Duration {
 	var latencies []time.Duration
 	var mutex sync.Mutex
 	var group sync.WaitGroup
@@ -254,7 +255,7 @@ func openLoop(ctx context.Context, op operation, rate float64, warmup, duration 
 		due := start.Add(at)
 		time.Sleep(time.Until(due))
 		group.Go(func() {
-			ctx, cancel := context.WithDeadline(ctx, due.Add(surgeDeadline))
+			ctx, cancel := context.WithDeadline(ctx, due.Add(deadline))
 			defer cancel()
 			if op(ctx) == nil && ctx.Err() == nil && at >= warmup {
 				mutex.Lock()
@@ -269,11 +270,7 @@ func openLoop(ctx context.Context, op operation, rate float64, warmup, duration 
 
 func rawBatch(client *rawkv.Client, width int) operation {
 	return func(ctx context.Context) error {
-		values := make([][]byte, width)
-		for i := range values {
-			values[i] = randomValue()
-		}
-		return client.BatchPut(ctx, randomKeys(width), values)
+		return client.BatchPut(ctx, randomKeys(width), randomValues(width))
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 type shape struct {
 	keys          int
 	reads, writes bool
+	twoPhase      bool
 	source        string
 }
 
@@ -48,17 +49,22 @@ func (s shape) tinykv(_ context.Context, endpoints []string) (writeFunc, io.Clos
 	}, client, err
 }
 
-// run runs the transaction on tinykv, with async commit and 1PC.
+// run runs the transaction on tinykv. Unless twoPhase is set, it uses async commit and 1PC.
 func (s shape) run(ctx context.Context, client *txnkv.Client, keys [][]byte) error {
 	txn, err := client.Begin()
 	if err != nil {
 		return err
 	}
-	txn.SetEnableAsyncCommit(true)
-	txn.SetEnable1PC(true)
+	txn.SetEnableAsyncCommit(!s.twoPhase)
+	txn.SetEnable1PC(!s.twoPhase)
 	txn.SetRequestSourceType(s.source)
 
-	if s.reads {
+	if s.reads && len(keys) == 1 {
+		entry, err := txn.Get(ctx, keys[0])
+		if err := checkValue(entry.Value, err); err != nil {
+			return err
+		}
+	} else if s.reads {
 		found, err := txn.BatchGet(ctx, keys)
 		if err != nil {
 			return err
