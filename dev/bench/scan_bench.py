@@ -15,13 +15,13 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
-from cluster import Cluster, free_address
+from cluster import Cluster
+from tidb import Tidb
 
 RUNS = 10
-PORT = free_address().split(":")[1]
 TABLE = """CREATE TABLE tinykv_item (
     id bigint primary key, part bigint, quantity decimal(15,2), price decimal(15,2),
     discount decimal(15,2), tax decimal(15,2), flag char(1), state char(1), shipped date,
@@ -34,11 +34,6 @@ QUERIES = {
         sum(price * (1 - discount) * (1 + tax)), count(*) FROM tinykv_item
         WHERE shipped <= '1998-09-02' GROUP BY flag, state ORDER BY flag, state;""",
 }
-
-
-def tidb(statements: str) -> str:
-    command = ["mysql", "--no-defaults", "-h127.0.0.1", f"-P{PORT}", "-uroot", "-NB", "test"]
-    return subprocess.check_output(command, input=statements, text=True, stderr=subprocess.PIPE)
 
 
 def postgres(statements: str) -> str:
@@ -63,35 +58,19 @@ def write_rows(path: Path, rows: int) -> None:
             print(*row, rng.randbytes(20).hex(), sep=",", file=file)
 
 
-@contextlib.contextmanager
-def tidb_server(binary: str, cluster: Cluster, scratch: str) -> Iterator[None]:
-    Path(scratch, "tidb.toml").write_text("[tikv-client.copr-cache]\ncapacity-mb = 0.0\n")
-    command = [binary, "--store=tikv", f"--path={cluster.endpoints}", "--config=tidb.toml"]
-    command += ["--host=127.0.0.1", f"-P={PORT}", "--status-host=127.0.0.1", "--status=0"]
-    command += ["--socket=", "--log-file=tidb.log", "--temp-dir=."]
-    with subprocess.Popen(command, cwd=scratch) as server:
-        try:
-            for _ in range(120):
-                with contextlib.suppress(subprocess.CalledProcessError):
-                    tidb("SELECT 1")
-                    break
-                if server.poll() is not None:
-                    raise SystemExit(f"TiDB exited with status {server.returncode} at its start")
-                time.sleep(1)
-            else:
-                raise SystemExit("TiDB did not serve a query within two minutes")
-            yield
-        finally:
-            server.kill()
-
-
-def measure(query: str, store_stat: Path, args: argparse.Namespace) -> tuple[float, float]:
+def measure(
+    query: str, tidb: Tidb, store_stat: Path, args: argparse.Namespace
+) -> tuple[float, float]:
     """Returns the nanoseconds per row of the store and of PostgreSQL."""
     expected = postgres(query).splitlines() * RUNS
     stat = "\nSELECT pg_backend_pid() AS pid \\gset\n\\set it `cat /proc/:pid/stat`\n\\echo :it\n"
 
     def ours() -> list[str]:
-        return [store_stat.read_text(), *tidb(query * RUNS).splitlines(), store_stat.read_text()]
+        return [
+            store_stat.read_text(),
+            *tidb.run(query * RUNS).splitlines(),
+            store_stat.read_text(),
+        ]
 
     def theirs() -> list[str]:
         return postgres(stat + query * RUNS + stat).splitlines()
@@ -112,7 +91,7 @@ def measure(query: str, store_stat: Path, args: argparse.Namespace) -> tuple[flo
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tinykv")
-    parser.add_argument("tidb_server")
+    parser.add_argument("tidb_server", type=Path)
     parser.add_argument("--rows", type=int, default=400_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3)
@@ -128,8 +107,9 @@ def main() -> None:
 
         settings = ["memory.limit=512MiB", "replication.max-replicas=1"]
         cluster = stack.enter_context(Cluster(args.tinykv, Path(scratch, "data"), 1, settings))
-        stack.enter_context(tidb_server(os.path.abspath(args.tidb_server), cluster, scratch))
-        tidb(f"{TABLE} IMPORT INTO tinykv_item FROM '{csv}'; ANALYZE TABLE tinykv_item")
+        tidb = Tidb(args.tidb_server, cluster.endpoints, Path(scratch), stack)
+        tidb.wait_until_ready()
+        tidb.run(f"{TABLE} IMPORT INTO tinykv_item FROM '{csv}'; ANALYZE TABLE tinykv_item")
         store = cluster.stores[0]
         status = store.command[store.command.index("--status-addr") + 1]
         urllib.request.urlopen(f"http://{status}/compact", data=b"").close()
@@ -137,7 +117,7 @@ def main() -> None:
         store_stat = Path(f"/proc/{store.process.pid}/stat")
         figures = {}
         for name, query in QUERIES.items():
-            rounds = [measure(query, store_stat, args) for _ in range(args.rounds)]
+            rounds = [measure(query, tidb, store_stat, args) for _ in range(args.rounds)]
             ours, theirs = map(statistics.median, zip(*rounds, strict=False))
             ratio = statistics.median(ours / theirs for ours, theirs in rounds)
             print(f"{name}: {ours:.0f} ns per row, PostgreSQL {theirs:.0f} ns, ratio {ratio:.2f}")

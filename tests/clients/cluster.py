@@ -130,12 +130,12 @@ class Cluster:
 
     def is_replicated(self, region: dict[str, Any]) -> bool:
         voters = [peer for peer in region["peers"] if peer["role_name"] == "Voter"]
-        return len(voters) == len(self.stores) and not region["pending_peers"]
+        return len(voters) == len(self.stores) and not region.get("pending_peers")
 
     def until_replicated(self) -> None:
         """Waits until each region has a replica on every store, so that one store may fail."""
         begin = time.monotonic()
-        while not all(map(self.is_replicated, self.ask("/pd/api/v1/regions")["regions"])):
+        while not (regions := self.ask("/pd/api/v1/regions")["regions"]) or not all(map(self.is_replicated, regions)):
             if time.monotonic() - begin > REPLICATED_WITHIN_S:
                 raise AssertionError("regions are not replicated")
             time.sleep(0.1)
