@@ -1,12 +1,10 @@
 //! Formats sizes, durations, counts and keys for people.
 
-use std::{
-    sync::{
-        LazyLock,
-        atomic::{AtomicU8, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+mod printable;
+
+use std::{sync::LazyLock, time::Duration};
+
+use self::printable::Cluster;
 
 /// The number of bytes that [`escape`] checks at once, with vector instructions.
 const BLOCK_BYTES: usize = 16;
@@ -59,6 +57,15 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
+/// Formats the size that a region has reported, in which 0 means unknown and 1 means empty.
+pub fn region_size(size: u64) -> Option<String> {
+    match size {
+        0 => None,
+        1 => Some("empty".to_owned()),
+        _ => Some(bytes(size)),
+    }
+}
+
 /// Formats a duration using its two largest units, e.g. `3h 20m`.
 pub fn age(seconds: u64) -> String {
     let minutes = seconds / 60;
@@ -78,7 +85,7 @@ pub fn count(n: usize, noun: &str) -> String {
 }
 
 /// Escapes a key or value as a single line of text. `types::parse::bytes::key` parses the result
-/// back.
+/// back. Text in any script stays as it is, except for characters that could mislead.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
@@ -88,6 +95,7 @@ pub fn escape(bytes: &[u8]) -> String {
     }
 
     let texts = &*BYTE_TEXTS;
+    let mut cluster = Cluster::default();
     while at < bytes.len() {
         let (blocks, _) = bytes[at..].as_chunks();
         let plain = BLOCK_BYTES * blocks.iter().take_while(|block| is_plain_ascii(block)).count();
@@ -96,7 +104,7 @@ pub fn escape(bytes: &[u8]) -> String {
 
         let end = bytes.len().min(at + BLOCK_BYTES);
         while at < end {
-            if let Some(len) = printable_char_len(&bytes[at..]) {
+            if let Some(len) = cluster.show(bytes, at) {
                 out.extend_from_slice(&bytes[at..at + len]);
                 at += len;
             } else {
@@ -113,32 +121,6 @@ pub fn escape(bytes: &[u8]) -> String {
 fn is_plain_ascii(block: &[u8; BLOCK_BYTES]) -> bool {
     // An early exit would prevent vectorization.
     block.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~') & (*byte != b'\\'))
-}
-
-/// Returns the length of the first character, if it is valid, printable and not ASCII.
-fn printable_char_len(bytes: &[u8]) -> Option<usize> {
-    // A UTF-8 sequence starts with the bits 11, and continues with the bits 10.
-    let start = u16::from_be_bytes(*bytes.first_chunk()?);
-    if start & 0xc0c0 != 0xc080 {
-        return None;
-    }
-
-    let len = start.leading_ones() as usize;
-    let c = str::from_utf8(bytes.get(..len)?).ok()?.chars().next()?;
-    is_printable(c).then_some(len)
-}
-
-/// Returns false for control characters, bidirectional marks, private-use code points and the like.
-fn is_printable(c: char) -> bool {
-    /// The known lengths of `escape_debug`, which searches long tables. Zero means unknown. The first
-    /// two planes have nearly all characters in use.
-    static LENGTHS: [AtomicU8; 0x2_0000] = [const { AtomicU8::new(0) }; 0x2_0000];
-
-    let Some(known) = LENGTHS.get(c as usize) else { return c.escape_debug().len() == 1 };
-    if known.load(Relaxed) == 0 {
-        known.store(c.escape_debug().len() as u8, Relaxed);
-    }
-    known.load(Relaxed) == 1
 }
 
 #[cfg(test)]
@@ -174,6 +156,57 @@ mod tests {
     }
 
     #[test]
+    fn text_in_any_script_stays_as_typed() {
+        let texts = [
+            "हिन्दी/कुंजी",
+            "ผู้ใช้/1",
+            "தமிழ்",
+            "বাংলা",
+            "བསྒྲུབས",
+            "မြို့",
+            "שָׁלוֹם",
+            "مُحَمَّد",
+            "می\u{200c}خواهم",
+            "ශ්\u{200d}රී",
+            "Vie\u{323}\u{302}t",
+            "か\u{3099}",
+            "❤\u{fe0f}\u{200d}🔥",
+            "👩🏽\u{200d}💻",
+        ];
+        for text in texts {
+            // A mark may be in another block than its base.
+            for offset in 0..=2 * BLOCK_BYTES {
+                let text = "a".repeat(offset) + text;
+                assert_eq!(escape(text.as_bytes()), text);
+            }
+        }
+    }
+
+    #[test]
+    fn marks_that_could_hide_or_mislead_are_escaped() {
+        let cases = [
+            ("\u{301}a", r"\xcc\x81a"),
+            ("a=\u{338}", r"a=\xcc\xb8"),
+            ("\n\u{301}", r"\n\xcc\x81"),
+            ("é\u{202e}\u{301}", r"é\xe2\x80\xae\xcc\x81"),
+            ("a\u{200d}b", r"a\xe2\x80\x8db"),
+            ("é\u{200c}é", r"é\xe2\x80\x8cé"),
+            ("ب\u{200c}", r"ب\xe2\x80\x8c"),
+            ("😀\u{200d}", r"😀\xe2\x80\x8d"),
+            ("1\u{fe0f}", r"1\xef\xb8\x8f"),
+            ("a\u{34f}", r"a\xcd\x8f"),
+            ("日\u{e0100}", r"日\xf3\xa0\x84\x80"),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(escape(text.as_bytes()), expected);
+            assert_eq!(parse::bytes::key(expected).as_deref(), Ok(text.as_bytes()));
+        }
+
+        let tower = |marks| "a".to_owned() + &"\u{301}".repeat(marks);
+        assert_eq!(escape(tower(8).as_bytes()), tower(6) + r"\xcc\x81\xcc\x81");
+    }
+
+    #[test]
     fn each_character_has_the_same_escape_at_any_offset() {
         let wide = (0x300..=0x10_ffff).step_by(251).chain([0x202e, 0xe000, 0xfeff, 0x1_f600]);
         for c in (0..0x300).chain(wide).filter_map(char::from_u32) {
@@ -183,7 +216,7 @@ mod tests {
                 _ => c.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
             };
             for offset in [0, 1, 15, 16, 17, 40] {
-                let plain = "a".repeat(offset);
+                let plain = "/".repeat(offset);
                 let text = format!("{plain}{c}{plain}{c}");
                 let escaped = format!("{plain}{expected}{plain}{expected}");
                 assert_eq!(escape(text.as_bytes()), escaped);
