@@ -62,9 +62,24 @@ export class Cluster {
     child.stdin.write(input);
   }
 
+  #node(address) {
+    return this.nodes.find((node) => [node.scheduler, ...node.stores].includes(address));
+  }
+
+  /** Suspends the process that listens on `address` while `action` runs. */
+  async paused(address, action) {
+    const { child } = this.#node(address);
+    child.kill("SIGSTOP");
+    try {
+      await action();
+    } finally {
+      child.kill("SIGCONT");
+    }
+  }
+
   /** Kills the process that listens on `address` with SIGKILL. */
   async kill(address) {
-    const node = this.nodes.find((node) => [node.scheduler, ...node.stores].includes(address));
+    const node = this.#node(address);
     this.nodes = this.nodes.filter((other) => other !== node);
     node.child.kill("SIGKILL");
     await once(node.child, "exit");

@@ -15,6 +15,7 @@ import { Cluster } from "./cluster.js";
 
 const HOSTILE = "<script>alert(1)</script>";
 const LABEL = "<img/src=x/onerror=alert(2)>";
+const SCRIPTS = "हिन्दी/ผู้ใช้/தமிழ்";
 const PAGES = [
   "", "workload", "nodes", "regions", "heatmap", "transactions", "events", "settings",
 ];
@@ -60,6 +61,12 @@ async function shows(page, selector, text) {
   }
 }
 
+/** Waits until the page has been patched with a newer response. */
+async function nextUpdate(page) {
+  const shown = await page.locator("body").getAttribute("data-now-ms");
+  await page.locator(`body:not([data-now-ms="${shown}"])`).waitFor();
+}
+
 async function screenshots(stage) {
   if (!process.env.SCREENSHOTS) return;
   for (const [name, page] of Object.entries(tabs)) {
@@ -98,7 +105,17 @@ test("every page opens on a cluster without stores", async () => {
   await shows(tabs.nodes, "#schedulers", "third");
   await shows(tabs.nodes, "main", "No store has joined");
   await shows(tabs.settings, "tr[id='node.name']", "second");
+  await shows(tabs[""], "#range", "nothing is recorded yet");
   await screenshots("new");
+});
+
+test("an unknown page says so, and does not blame the scheduler", async () => {
+  const page = await open("nope");
+  assert.match(complaints.pop(), /404/);
+  await nextUpdate(page);
+  await shows(page, "h1", "Not found");
+  assert.ok(await page.locator("#offline").isHidden());
+  await page.close();
 });
 
 test("stores appear, and their labels stay text", async () => {
@@ -126,6 +143,62 @@ test("a split appears, and its key stays text", async () => {
   assert.equal(await tabs.regions.locator("[type=search]:focus").inputValue(), "typed text");
 });
 
+test("keys appear as typed and in full, and new events leave the focus alone", async () => {
+  const link = tabs.events.locator(".timeline li", { hasText: HOSTILE }).locator("a").first();
+  await link.focus();
+
+  const key = SCRIPTS.repeat(4);
+  const [{ id }] = await cluster.run("regions", key);
+  await cluster.run("operators", "split", String(id), key);
+  await shows(tabs.events, ".timeline li", SCRIPTS);
+  await shows(tabs.events, ".timeline li:has(a:focus)", HOSTILE);
+
+  const page = await open(`regions?q=${key}`);
+  await shows(page, "#regions tr:has(.match)", /has this key\s*हिन्दी.*….*தமிழ்/);
+  await page.locator("#regions a").click();
+  await shows(page, "td.key", key);
+  await page.close();
+});
+
+test("a selection neither stops the updates nor moves to another row", async () => {
+  const page = tabs.transactions;
+  cluster.background(["shell"], "begin pessimistic\nput a 1\nput b 1\nput c 1\n");
+  await shows(page, "#locks .name", /a\s*b\s*c/);
+  cluster.background(["shell"], "begin pessimistic\nput d 1\n");
+  const commands = page.locator("#locks .command code");
+  await commands.nth(1).click();
+  const [first, second] = await commands.allTextContents();
+
+  // Each command is run as the page shows it.
+  const end = async (command) => {
+    await cluster.run(...command.split(" ").slice(1), "--yes");
+    await commands.filter({ hasText: command }).waitFor({ state: "detached" });
+  };
+  await end(first);
+  assert.equal(await page.evaluate(() => getSelection().toString()), second);
+  await end(second);
+});
+
+test("a scan shows its time, and measuring again scans again", async () => {
+  await cluster.run("put", "first/1", "value");
+  const page = await open("workload?measure=yes");
+  await shows(page, "#space", "first/");
+  await shows(page, "#measured", /not live\s*measured/);
+
+  const button = page.getByRole("button", { name: "Measure" });
+  for (const [prefix, again] of [
+    ["second/", () => button.click()],
+    ["third/", () => button.click()],
+    ["fourth/", () => page.reload()],
+  ]) {
+    await cluster.run("put", `${prefix}1`, "value");
+    await again();
+    await shows(page, "#space", prefix);
+  }
+  assert.notEqual(await page.locator("#status").textContent(), "Live");
+  await page.close();
+});
+
 test("locks and waits appear", async () => {
   const lock = `begin pessimistic\nput ${HOSTILE} value\n`;
   cluster.background(["shell"], lock);
@@ -143,6 +216,13 @@ test("traffic appears in the charts and the heatmap", async () => {
   await shows(tabs.heatmap, "#heatmap .scale", "KiB/s");
   await shows(tabs.nodes, "#stores td", /\d [mµ]s/);
   await screenshots("busy");
+});
+
+test("a short history and a cut list say so, and a hot key names its client", async () => {
+  await shows(tabs[""], "#range", /only the last .* are recorded/);
+  await shows(tabs.heatmap, "#span", /recorded for the last \d/);
+  await shows(tabs.workload, "#busy-keys header", "only the first 10");
+  await shows(tabs.workload, "#busy-keys [data-label='Heaviest client']", /127\.0\.0\.1:\d+/);
 });
 
 test("the answers are one click from the overview, and need no scrolling on a phone", async () => {
@@ -183,6 +263,10 @@ test("the pages fit a laptop and a phone", async () => {
       const page = await open(name, { width, height: 900 });
       assert.ok(!(await page.locator(selector).evaluateAll(overflows)), `/${name} at ${width} px`);
 
+      const isHinted = (boxes) =>
+        boxes.every((box) => box.matches(".wide") === box.scrollWidth > box.clientWidth);
+      assert.ok(await page.locator(".scroll").evaluateAll(isHinted), `/${name} at ${width} px`);
+
       const tiles = page.locator("#totals > div");
       const tops = await tiles.evaluateAll((tiles) => tiles.map((tile) => tile.offsetTop));
       const inRow = (top) => tops.filter((other) => other === top).length;
@@ -222,6 +306,17 @@ test("the keyboard reaches the search, the map, the heatmap and the theme", asyn
   await page.close();
 });
 
+test("a paused scheduler makes every page stale, and leaves an event", async () => {
+  await cluster.paused(new URL(base).host, async () => {
+    for (const page of Object.values(tabs)) {
+      await shows(page, "#live", /Stale\s*\d+s old/);
+      await shows(page, "#health", "Health unknown");
+    }
+  });
+  await shows(tabs.events, ".timeline li", /scheduler \d+ was paused/);
+  await shows(tabs.events, "#status", "Live");
+});
+
 test("every page follows a failover of a store and of the scheduler leader", async () => {
   const [{ leader }] = (await pd("regions")).regions;
   const { store } = await pd(`store/${leader.store_id}`);
@@ -241,11 +336,34 @@ test("every page follows a failover of a store and of the scheduler leader", asy
   await shows(tabs.events, ".timeline li", HOSTILE);
   for (const page of Object.values(tabs)) await shows(page, "#health", /\d problems/);
   assert.ok(await tabs.regions.locator("#offline").isHidden());
+  await shows(tabs[""], "#totals .part", "2 of 3 stores");
+  await shows(tabs.transactions, "#status", "Incomplete");
   await screenshots("degraded");
+});
+
+test("a count of regions leads to those regions", async () => {
+  const page = await open("");
+  await page.locator("#totals div", { hasText: "Under-replicated" }).locator("a").click();
+  await page.locator("#regions tr", { hasText: "under-replicated" }).locator("a").first().click();
+  await shows(page, "#voters", "2 of 3");
+  await page.close();
 });
 
 test("every page reports the loss of the scheduler quorum", async () => {
   await cluster.kill(cluster.schedulers().find((address) => address !== new URL(base).host));
   for (const page of Object.values(tabs)) await shows(page, "#health", "Scheduler unavailable");
   await screenshots("lost");
+});
+
+test("a stopped scheduler leaves a warning that does not scroll away", async () => {
+  const page = tabs.settings;
+  await cluster.kill(new URL(base).host);
+  await shows(page, "#offline", /This data is from [\d:]+\. The scheduler does not respond/);
+  await shows(page, "#status", "Stale");
+  await page.locator("tr").last().scrollIntoViewIfNeeded();
+  assert.equal((await page.locator(".page > header").boundingBox()).y, 0);
+
+  await context.close();
+  const unexpected = complaints.splice(0).filter((text) => !text.includes("net::ERR_"));
+  assert.deepEqual(unexpected, []);
 });

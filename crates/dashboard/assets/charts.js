@@ -1,7 +1,7 @@
 // Draws the charts of the overview and of the nodes with uPlot.
 
 import { bytes, clock, compact, latency, percent } from "./format.js";
-import { color, element, onThemeChange, poll } from "./live.js";
+import { color, element, onThemeChange, poll, serverTime } from "./live.js";
 
 /**
  * @typedef {Record<string, number | null> & { at_ms: number }} Sample
@@ -24,7 +24,10 @@ const IS_BY_NODE = document.querySelector("#node-charts") !== null;
 const SPAN_MIN = new URLSearchParams(location.search).has("range") ? RANGE_MS / 1000 : 120;
 
 /** A line is interrupted where samples are missing for longer than this. */
-const GAP_MS = RANGE_MS > HOUR_MS ? 230000 : 30000;
+const GAP_MS = RANGE_MS > HOUR_MS ? 230000 : 12000;
+
+/** The legend shows no sample that is older than this. Samples are five seconds apart. */
+const LATEST_AGE_MAX_MS = 12000;
 
 /** The steps of an axis of bytes. */
 const POWERS_OF_TWO = Array.from({ length: 50 }, (_, exponent) => 2 ** exponent);
@@ -177,6 +180,23 @@ function markGaps(history) {
   });
 }
 
+/** @returns {Sample | undefined} The last sample, if it still describes the present. */
+function latest() {
+  const last = samples.at(-1);
+  return last && serverTime() - last.at_ms <= LATEST_AGE_MAX_MS ? last : undefined;
+}
+
+/**
+ * @param {uPlot} plot
+ * @param {number} series
+ * @returns {number[]} The indexes of the values that no line reaches, because they have no neighbour.
+ */
+function isolatedPoints(plot, series) {
+  const values = Array.from(plot.data[series]);
+  const has = (/** @type {number} */ index) => typeof values[index] === "number";
+  return [...values.keys()].filter((index) => has(index) && !has(index - 1) && !has(index + 1));
+}
+
 /**
  * @param {Chart} chart
  * @param {Series} series
@@ -191,10 +211,10 @@ function seriesOptions(chart, series) {
     width: series.isMinor ? 1 : 1.5,
     dash: series.isDashed ? [4, 4] : undefined,
     fill: IS_BY_NODE || chart.format === latency ? undefined : stroke.replace(")", ", 0.1)"),
-    points: { show: false },
+    points: { show: false, filter: isolatedPoints, size: 5, fill: stroke },
     // Without a cursor, the legend shows the latest sample.
     value: (_plot, value, _series, index) => {
-      const shown = index === null ? samples.at(-1)?.[series.field] : value;
+      const shown = index === null ? latest()?.[series.field] : value;
       return shown === null || shown === undefined ? "–" : chart.format(shown);
     },
   };
@@ -222,7 +242,7 @@ function draw(chart) {
     scales: {
       x: {
         range: () => {
-          const end = (samples.at(-1)?.at_ms ?? Date.now()) / 1000;
+          const end = (latest()?.at_ms ?? serverTime()) / 1000;
           return [Math.min(end - SPAN_MIN, (samples[0]?.at_ms ?? Infinity) / 1000), end];
         },
       },
@@ -247,7 +267,10 @@ function draw(chart) {
     series: [
       {
         label: "Time",
-        value: (_plot, time, _series, index) => (index === null ? "now" : clock(time * 1000)),
+        value: (_plot, time, _series, index) => {
+          const at_ms = index === null ? latest()?.at_ms : time * 1000;
+          return at_ms === undefined ? "no recent sample" : clock(at_ms);
+        },
       },
       ...chart.series.map((series) => seriesOptions(chart, series)),
     ],
@@ -274,7 +297,6 @@ new ResizeObserver(() => {
 
 const url = `/dashboard/data/${IS_BY_NODE ? "nodes" : "history"}${location.search}`;
 poll(url, REFRESH_MS, (body) => {
-  if (body === null) return;
   const history = JSON.parse(body);
   const [wanted, rows] = IS_BY_NODE ? chartsByNode(history) : [CLUSTER_CHARTS, history];
   samples = markGaps(rows);

@@ -1,6 +1,6 @@
 // Draws the heatmap on a canvas. Keys run from top to bottom, and time from left to right.
 
-import { bytes, clock, compact } from "./format.js";
+import { bytes, clock, compact, shorten } from "./format.js";
 import { color, element, onThemeChange, poll } from "./live.js";
 
 /**
@@ -75,15 +75,11 @@ function drawCells(peak) {
 function drawAxes() {
   const { left, width, height } = grid();
   const bottom = canvas.clientHeight - AXIS_HEIGHT;
-  const charsMax = Math.floor((left - 12) / context.measureText("0").width);
+  const fits = (/** @type {string} */ text) => context.measureText(text).width <= left - 12;
   context.textAlign = "right";
   context.textBaseline = "top";
   for (let row = 0; row < heatmap.starts.length; row += Math.ceil(LABEL_HEIGHT / height)) {
-    const key = heatmap.starts[row] || "(start)";
-    // Neighbouring keys usually differ at their ends.
-    const head = Math.floor(charsMax / 3);
-    const shortened = `${key.slice(0, head)}…${key.slice(head + 1 - charsMax)}`;
-    const label = key.length <= charsMax ? key : shortened;
+    const label = shorten(heatmap.starts[row] || "(start)", fits);
     context.fillText(label, left - 10, row * height + 1);
     context.fillRect(left - 6, Math.round(row * height), 6, 1);
   }
@@ -96,12 +92,15 @@ function drawAxes() {
 
 /**
  * @param {Cell} cell
- * @returns {string}
+ * @returns {(string | Element)[]}
  */
 function describe({ column, row }) {
-  const { starts } = heatmap;
-  const range = `${starts[row] || "(start)"} to ${starts[row + 1] ?? "(end)"}`;
-  return `${rate(heatmap.columns[column][row])} at ${clock(heatmap.times_ms[column])} · ${range}`;
+  // A key in a right-to-left script must not change places with the text around it.
+  const key = (/** @type {string} */ textContent) =>
+    Object.assign(document.createElement("bdi"), { dir: "ltr", textContent });
+  const { starts, columns, times_ms } = heatmap;
+  const traffic = `${rate(columns[column][row])} at ${clock(times_ms[column])} · `;
+  return [traffic, key(starts[row] || "(start)"), " to ", key(starts[row + 1] ?? "(end)")];
 }
 
 /** @returns {void} */
@@ -121,7 +120,7 @@ function draw() {
   drawCells(peak);
   drawAxes();
   element("#heatmap .scale").textContent = peak === 0 ? "" : `0 to ${rate(peak)}`;
-  element("#heatmap output").textContent = selected ? describe(selected) : HINT;
+  element("#heatmap output").replaceChildren(...(selected ? describe(selected) : [HINT]));
   if (selected) {
     const { left, width, height } = grid();
     context.strokeStyle = color("accent");
@@ -188,7 +187,6 @@ canvas.addEventListener("keydown", onKey);
 onThemeChange(draw);
 new ResizeObserver(draw).observe(canvas);
 poll(`/dashboard/data/heatmap?metric=${metric}`, REFRESH_MS, (body) => {
-  if (body === null) return;
   heatmap = JSON.parse(body);
   if (selected && !exists(selected)) selected = null;
   draw();

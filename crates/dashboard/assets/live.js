@@ -1,15 +1,24 @@
 // Keeps a page current, and provides the theme switch and the keyboard shortcuts.
 //
 // The script fetches the page again and patches the differences into the document, so the focus,
-// the scroll positions and typed text survive. Elements with `data-keep` belong to scripts, and
-// the patch leaves them alone.
+// the scroll positions, typed text and selected text survive. Elements with `data-keep` belong to
+// scripts, and the patch leaves them alone.
+//
+// The header shows the age of the data that is in the document. A timer keeps counting that age, so
+// the header turns stale whatever keeps the updates from arriving.
 
-import { clock } from "./format.js";
+import { age, clock } from "./format.js";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 let isPaused = false;
+
+/** When the response in the document arrived. The wall clock also counts a laptop's sleep. */
+let receivedAt = Date.now();
+
+/** Why the last update failed. Empty if it succeeded. */
+let failure = "";
 
 /**
  * @param {string} selector
@@ -39,7 +48,19 @@ export function color(name) {
  */
 export function onThemeChange(redraw) {
   prefersDark.addEventListener("change", redraw);
-  new MutationObserver(redraw).observe(document.documentElement, { attributes: true });
+  new MutationObserver(redraw).observe(document.documentElement, {
+    attributeFilter: ["data-theme"],
+  });
+}
+
+/** @returns {number} The time by the scheduler's clock, which may differ from the browser's. */
+export function serverTime() {
+  return Number(document.body.dataset.nowMs) + sinceReceived();
+}
+
+/** @returns {number} */
+function sinceReceived() {
+  return Math.abs(Date.now() - receivedAt);
 }
 
 /**
@@ -47,15 +68,17 @@ export function onThemeChange(redraw) {
  *
  * @param {string} url
  * @param {number} intervalMs
- * @param {(body: string | null) => void} show Receives each response, or null for a failure.
+ * @param {(body: string) => void} show Receives each response.
+ * @param {(reason: string) => void} [fail] Receives the reason of each failure.
  * @returns {Promise<void>}
  */
-export async function poll(url, intervalMs, show) {
+export async function poll(url, intervalMs, show, fail) {
   for (;;) {
     const isActive = !isPaused && !document.hidden;
     if (isActive) {
-      const body = await download(url);
-      if (!isPaused) show(body);
+      const result = await download(url);
+      if ("reason" in result) fail?.(result.reason);
+      else if (!isPaused) show(result.body);
     }
     await sleep(isActive ? intervalMs : 250);
   }
@@ -71,15 +94,16 @@ function sleep(ms) {
 
 /**
  * @param {string} url
- * @returns {Promise<string | null>} The body, or null if the request fails.
+ * @returns {Promise<{ body: string } | { reason: string }>}
  */
 async function download(url) {
   try {
     const headers = { "tinykv-refresh": "1" };
     const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
-    return response.ok ? await response.text() : null;
+    if (response.ok) return { body: await response.text() };
+    return { reason: `responds with the HTTP status ${response.status}` };
   } catch {
-    return null;
+    return { reason: "does not respond" };
   }
 }
 
@@ -106,8 +130,7 @@ function patch(current, wanted) {
 }
 
 /**
- * Pairs children by ID, or in order if they have none. A child that stays in place is not moved,
- * because a move would take its focus away.
+ * Pairs children by their ID or `data-key`, or in order if they have neither.
  *
  * @param {Element} current
  * @param {Element} wanted
@@ -115,7 +138,8 @@ function patch(current, wanted) {
  */
 function patchChildren(current, wanted) {
   /** @type {(node: Node) => string} */
-  const keyOf = (node) => `${node.nodeName}#${node instanceof Element ? node.id : ""}`;
+  const keyOf = (node) => 
+    node instanceof Element ? `${node.nodeName}#${node.id}#${node.getAttribute("data-key")}` : "";
   const old = Map.groupBy(current.children, keyOf);
   const children = [...wanted.childNodes];
   const twins = children.map((child) => old.get(keyOf(child))?.shift());
@@ -132,10 +156,32 @@ function patchChildren(current, wanted) {
     }
     if (twin) patch(twin, child);
     else if (child instanceof Element && child.id) child.classList.add("added");
+    // A move would take the focus or the selection away, so the rows before the twin move instead.
+    while (twin && next && next !== twin && isInUse(twin) && precedes(next, twin)) {
+      next = removeText(next.nextSibling);
+    }
     if (twin && twin === next) next = twin.nextSibling;
     else current.insertBefore(twin ?? child, next);
   });
   removeText(next);
+}
+
+/**
+ * @param {Element} element
+ * @returns {boolean} Whether the element contains the focus or the start of the selection.
+ */
+function isInUse(element) {
+  const anchor = getSelection()?.anchorNode ?? null;
+  return element.contains(document.activeElement) || element.contains(anchor);
+}
+
+/**
+ * @param {Node} first
+ * @param {Node} second
+ * @returns {boolean}
+ */
+function precedes(first, second) {
+  return (first.compareDocumentPosition(second) & Node.DOCUMENT_POSITION_FOLLOWING) !== 0;
 }
 
 /**
@@ -167,19 +213,82 @@ function localizeTimes(page) {
 }
 
 /**
- * @param {string | null} html
+ * @param {string} html
  * @returns {void}
  */
 function showPage(html) {
-  element("#offline").hidden = html !== null;
-  if (html === null) return;
-  // A patch would destroy a selection that the user is about to copy.
-  if (getSelection()?.isCollapsed === false) return;
   const wanted = new DOMParser().parseFromString(html, "text/html");
+  // Only a reload can exchange the scripts, which differ on an error page and after an upgrade.
+  const scripts = (/** @type {Document} */ page) =>
+    `${page.documentElement.dataset.assets} ${page.scripts.length}`;
+  if (scripts(wanted) !== scripts(document)) {
+    location.reload();
+    return;
+  }
+
   localizeTimes(wanted);
-  // A page and its error page may have different scripts, which only a reload can exchange.
-  if (wanted.scripts.length !== document.scripts.length) location.reload();
-  else patch(document.body, wanted.body);
+  patch(document.body, wanted.body);
+  receivedAt = Date.now();
+  failure = "";
+  markWideTables();
+  showAge();
+}
+
+/**
+ * @param {string} reason
+ * @returns {void}
+ */
+function showFailure(reason) {
+  failure = reason;
+  showAge();
+}
+
+/**
+ * Shows the age of the data. Once the data is stale, the page no longer claims any health.
+ *
+ * @returns {void}
+ */
+function showAge() {
+  const { ageMs, staleMs, status = "" } = document.body.dataset;
+  const ms = Number(ageMs) + sinceReceived();
+  const isStale = failure !== "" || ms > Number(staleMs);
+  const shown = isPaused ? "Paused" : isStale ? "Stale" : status;
+
+  document.documentElement.classList.toggle("stale", isStale);
+  element("#live").dataset.status = shown;
+  setText("#status", shown);
+  setText("#age", `${age(ms)} old`);
+  if (isStale) {
+    element("#health").className = "badge neutral";
+    setText("#health", "Health unknown");
+  }
+
+  const since = clock(receivedAt - Number(ageMs));
+  const cause = failure || "has sent nothing newer";
+  element("#offline").hidden = shown !== "Stale";
+  if (shown === "Stale") setText("#offline", `This data is from ${since}. The scheduler ${cause}.`);
+}
+
+/**
+ * Writes only a changed text, so that a screen reader does not repeat it.
+ *
+ * @param {string} selector
+ * @param {string} text
+ * @returns {void}
+ */
+function setText(selector, text) {
+  if (element(selector).textContent !== text) element(selector).textContent = text;
+}
+
+/**
+ * Marks the tables that have columns beyond the edge of the screen.
+ *
+ * @returns {void}
+ */
+function markWideTables() {
+  for (const box of document.querySelectorAll(".scroll")) {
+    box.classList.toggle("wide", box.scrollWidth > box.clientWidth);
+  }
 }
 
 /** @returns {void} */
@@ -197,8 +306,7 @@ function switchTheme() {
 /** @returns {void} */
 function switchPause() {
   isPaused = !isPaused;
-  element("#live").textContent = isPaused ? "Paused" : "Live";
-  element("#live").classList.toggle("paused", isPaused);
+  showAge();
 }
 
 /**
@@ -225,5 +333,10 @@ element("#controls").hidden = false;
 element("#theme").addEventListener("click", switchTheme);
 element("#live").addEventListener("click", switchPause);
 document.addEventListener("keydown", onKey);
+document.addEventListener("visibilitychange", showAge);
+addEventListener("resize", markWideTables);
 localizeTimes(document);
-sleep(REFRESH_MS).then(() => poll(location.href, REFRESH_MS, showPage));
+markWideTables();
+showAge();
+setInterval(showAge, 500);
+sleep(REFRESH_MS).then(() => poll(location.href, REFRESH_MS, showPage, showFailure));

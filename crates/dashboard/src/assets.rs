@@ -29,7 +29,7 @@ const ASSETS: [(&str, &str, &str); 10] = [
 ];
 
 /// The entity tag of all assets. A browser revalidates its copies, so it notices an upgrade.
-static ETAG: LazyLock<String> = LazyLock::new(|| {
+pub(crate) static ETAG: LazyLock<String> = LazyLock::new(|| {
     format!("\"{:x}\"", BuildHasherDefault::<DefaultHasher>::default().hash_one(ASSETS))
 });
 

@@ -47,7 +47,7 @@ use rpc::{
 use scheduler_server::web::{CONSOLE_SERVICE, PdService};
 use tokio::{task::JoinSet, time::Instant};
 
-use cache::Cache;
+use cache::{Aged, Cache};
 use facts::Detail;
 use nodes::Nodes;
 use recorder::Recorder;
@@ -176,12 +176,10 @@ async fn compute_view(
     Some((view, listing_cost + cost))
 }
 
-async fn all_regions(view: &Cache<View>, listing: &Cache<View>) -> Option<Arc<model::Regions>> {
-    let mut view = view.get().await?;
-    if view.regions.regions.is_empty() {
-        view = listing.get().await?;
-    }
-    Some(Arc::clone(&view.regions))
+/// Returns a view that lists all regions.
+async fn all_regions(view: &Cache<View>, listing: &Cache<View>) -> Option<Aged<View>> {
+    let view = view.get().await?;
+    if view.value.regions.regions.is_empty() { listing.get().await } else { Some(view) }
 }
 
 async fn compute_heatmap(
@@ -190,7 +188,7 @@ async fn compute_heatmap(
     listing: &Cache<View>,
     metric: Metric,
 ) -> Option<(model::Heatmap, Duration)> {
-    let regions = all_regions(view, listing).await?;
+    let regions = Arc::clone(&all_regions(view, listing).await?.value.regions);
     let columns = recorder.records().columns.all();
 
     let render = move || {

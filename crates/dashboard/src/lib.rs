@@ -4,6 +4,10 @@
 //! without JavaScript, except for its charts. `assets/live.js` fetches the page again every two
 //! seconds and patches the differences into the document.
 //!
+//! No page may show old or partial data as current. Each value is a [`model::Reading`] with its age
+//! and its gaps, which the page's frame displays. The script keeps counting the age in the browser,
+//! so a page also turns stale if its scheduler stops.
+//!
 //! The pages know nothing about the scheduler. They read everything from a [`model::Source`], which
 //! the module `collector` implements.
 #![forbid(unsafe_code)]

@@ -8,11 +8,25 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-pub use health::workload::{Cell, Table};
+pub use health::{
+    Rebalancing, RegionHealth,
+    workload::{Cell, Table},
+};
 use serde::Serialize;
 
 /// The result of reading from a [`Source`]. A page shows the error in place of its content.
 pub type Result<T> = std::result::Result<T, Problem>;
+
+/// A value with its age and its gaps.
+#[derive(Clone, Debug, Default)]
+pub struct Reading<T> {
+    /// The value.
+    pub value: T,
+    /// The time since its collection started.
+    pub age_ms: u64,
+    /// The reasons why the value is incomplete, such as an unreachable store.
+    pub gaps: Vec<Problem>,
+}
 
 /// Provides the state of one cluster.
 ///
@@ -27,28 +41,38 @@ pub trait Source: Send + Sync {
     /// Returns the load of each node in the last `span_ms`.
     async fn node_history(&self, span_ms: u64) -> NodeHistory;
     /// Returns the stores and the scheduler members.
-    async fn nodes(&self) -> Result<Nodes>;
+    async fn nodes(&self) -> Result<Reading<Nodes>>;
     /// Returns all regions.
-    async fn regions(&self) -> Result<Arc<Regions>>;
+    async fn regions(&self) -> Result<Reading<Arc<Regions>>>;
     /// Returns the name and the description of each placement rule for a region's start key.
     async fn rules_at(&self, start: &[u8]) -> Result<Vec<(String, String)>>;
     /// Converts a key that a user typed to the encoding of region boundaries. `keyspace` is a name
     /// or an ID, or is empty. The result has one entry for each key mode that the cluster may hold.
+    /// A key that a page has shown with its keyspace or its table has only one.
     async fn encode_key(&self, key: &str, keyspace: &str) -> Result<Vec<Bytes>>;
     /// Returns the recent traffic by key range and time.
-    async fn heatmap(&self, metric: Metric) -> Result<Heatmap>;
+    async fn heatmap(&self, metric: Metric) -> Result<Reading<Heatmap>>;
     /// Returns the old locks, the lock waits and the safe points.
-    async fn transactions(&self) -> Result<Transactions>;
+    async fn transactions(&self) -> Result<Reading<Transactions>>;
     /// Returns the busiest and the most contended keys, and the other tables of `tinykv top`.
-    async fn top(&self) -> Result<Tables>;
+    async fn top(&self) -> Result<Reading<Vec<Table>>>;
     /// Returns the space below a prefix so far. The scan continues while this method is called.
-    async fn space(&self, prefix: &str, keyspace: &str) -> Result<Tables>;
+    async fn space(&self, prefix: &str, keyspace: &str, visit: Visit) -> Result<Space>;
     /// Returns the operators that are running.
     async fn operators(&self) -> Result<Vec<Operator>>;
-    /// Returns the recent events, newest first.
-    async fn events(&self) -> Vec<Event>;
+    /// Returns the recent events.
+    async fn events(&self) -> Events;
     /// Returns the settings that are in effect on this scheduler.
     async fn settings(&self) -> Vec<Setting>;
+}
+
+/// Why a page is requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visit {
+    /// The user has opened or reloaded the page.
+    Open,
+    /// An open page updates itself.
+    Refresh,
 }
 
 /// Something that is wrong, with its fix.
@@ -71,6 +95,10 @@ impl From<health::Finding> for Problem {
 pub struct Summary {
     /// The current time.
     pub now_ms: u64,
+    /// The age of the health and the sizes, or `None` if they have not been collected.
+    pub age_ms: Option<u64>,
+    /// The time of the oldest sample of the history.
+    pub history_start_ms: Option<u64>,
     /// The cluster ID.
     pub cluster_id: u64,
     /// The advertised address of the scheduler that serves the page.
@@ -85,6 +113,8 @@ pub struct Summary {
     pub problems: Vec<Problem>,
     /// The conditions that are unavoidable or temporary.
     pub notes: Vec<Problem>,
+    /// The progress of the replicas that are moving, if any.
+    pub rebalancing: Option<Rebalancing>,
     /// The sizes, or `None` if the scheduler group does not respond.
     pub totals: Option<Totals>,
 }
@@ -108,6 +138,10 @@ pub struct Totals {
     pub under_replicated: usize,
     /// The disk space that the stores use.
     pub used_bytes: u64,
+    /// The stores that `used_bytes` lacks, because they have not reported to this leader.
+    pub unsized_stores: usize,
+    /// The cluster's feature level.
+    pub level: u32,
 }
 
 /// The cluster's traffic since the previous sample. A latency is `None` if there was no request.
@@ -133,6 +167,10 @@ pub struct Sample {
     pub other_errors: f64,
     /// The number of regions.
     pub regions: Option<u64>,
+    /// The stores that the rates cover.
+    pub sampled_stores: usize,
+    /// The stores that the rates lack, because they did not respond.
+    pub missing_stores: usize,
 }
 
 /// The load of each node over time.
@@ -207,7 +245,7 @@ pub struct Store {
     pub replicas: usize,
     /// The number of region leaders.
     pub leaders: usize,
-    /// The disk space that the store's data uses.
+    /// The disk space that the store's engine and Raft log use.
     pub used_bytes: u64,
     /// The free space of the disk.
     pub available_bytes: u64,
@@ -219,6 +257,8 @@ pub struct Store {
     pub memory_total_bytes: u64,
     /// Requests per second.
     pub requests: Option<f64>,
+    /// The disk's speed as a percentage of its peers', if the store is slow or limits writes.
+    pub disk_speed_percent: Option<u64>,
     /// The 99th percentile of the recent Raft log fsync latency.
     pub fsync_p99_ms: Option<f64>,
     /// The time of the last heartbeat.
@@ -275,6 +315,8 @@ pub struct Regions {
     pub zones: BTreeMap<u64, String>,
     /// Formats a region boundary that is not empty.
     pub format_key: Box<KeyFormatter>,
+    /// Like `format_key`, but never cuts the key.
+    pub format_whole_key: Box<KeyFormatter>,
 }
 
 /// Formats a region boundary.
@@ -297,8 +339,8 @@ pub struct Region {
     pub leader: Option<u64>,
     /// The replicas.
     pub replicas: Vec<Replica>,
-    /// Whether the region has a reachable leader and a quorum.
-    pub is_available: bool,
+    /// The conditions that [`Totals`] and `tinykv status` count.
+    pub health: RegionHealth,
     /// The approximate size. As in heartbeats, 0 means unknown and 1 means empty.
     pub size_bytes: u64,
     /// The approximate number of keys.
@@ -363,23 +405,19 @@ pub struct Transactions {
     pub holders: Vec<SafePointHolder>,
     /// One sentence that says what advances the safe points, or that nothing does.
     pub collector: String,
-    /// The reasons why these lists are incomplete, such as an unreachable store.
-    pub warnings: Vec<Problem>,
 }
 
-/// A report about the applications.
+/// The result of a scan of the space by prefix.
 #[derive(Clone, Debug, Default)]
-pub struct Tables {
-    /// The parts of the report.
-    pub tables: Vec<Table>,
-    /// The reasons why the report is incomplete.
-    pub warnings: Vec<Problem>,
-}
-
-impl From<Problem> for Tables {
-    fn from(problem: Problem) -> Tables {
-        Tables { tables: Vec::new(), warnings: vec![problem] }
-    }
+pub struct Space {
+    /// When the scan started.
+    pub started_ms: u64,
+    /// Whether the scan continues.
+    pub is_running: bool,
+    /// The prefixes so far, or `None` before the first page of keys.
+    pub table: Option<Table>,
+    /// The reason why the result is incomplete.
+    pub gap: Option<Problem>,
 }
 
 /// A transaction that waits for another transaction's lock.
@@ -436,9 +474,20 @@ pub struct Operator {
     pub finished_steps: usize,
 }
 
+/// The events that a scheduler member remembers.
+#[derive(Clone, Debug, Default)]
+pub struct Events {
+    /// The events, newest first.
+    pub events: Vec<Event>,
+    /// The topics that have reached their limit, each with the time of its oldest remaining event.
+    pub cut_topics: Vec<(Topic, u64)>,
+}
+
 /// Something that happened in the cluster.
 #[derive(Clone, Debug)]
 pub struct Event {
+    /// Identifies the event, and orders the events of one millisecond.
+    pub id: u64,
     /// When the event happened.
     pub at_ms: u64,
     /// What the event concerns.

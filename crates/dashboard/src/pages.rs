@@ -18,12 +18,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use askama::Template;
 use axum::{
     extract::{Query, State},
-    http::StatusCode,
+    http::{HeaderMap, StatusCode},
     response::{Html, IntoResponse, Response},
 };
 
 use crate::{
-    model::{Problem, Severity, Source, Summary},
+    model::{self, Problem, Reading, Severity, Source, Summary, Visit},
     text::{Integer, Prose},
 };
 
@@ -31,6 +31,13 @@ type Cluster = State<Arc<dyn Source>>;
 
 /// The query parameters. A page treats an invalid value like a missing one.
 type Params = Query<BTreeMap<String, String>>;
+
+/// The header with which `assets/live.js` marks its requests.
+const REFRESH: &str = "tinykv-refresh";
+
+/// The age above which data is stale. An open page reaches about six seconds while a node does not
+/// respond: the cached value and the page each wait two, and so does the collection.
+const STALE_MS: u64 = 8000;
 
 /// Each navigation entry's title, path and icon. An icon is an SVG path on a grid of 24 by 24.
 const SECTIONS: [(&str, &str, &str); 8] = [
@@ -71,11 +78,26 @@ impl TimeRange {
     }
 }
 
-/// The navigation and the header around a page's content.
+/// The navigation and the header around a page's content. The header says how old the page's data
+/// is, and whether it is complete.
 struct Frame {
     /// The title of the current navigation entry.
     section: &'static str,
     summary: Summary,
+    /// The age of the oldest data.
+    age_ms: u64,
+    coverage: Coverage,
+    /// What the content lacks. The frame shows these above the content.
+    gaps: Vec<Problem>,
+}
+
+/// How much of a page is current, from the best to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Coverage {
+    Live,
+    /// A part of the page is a measurement that is not repeated.
+    PartlyLive,
+    Incomplete,
 }
 
 impl Frame {
@@ -86,7 +108,76 @@ impl Frame {
         content: impl Future<Output = T>,
     ) -> (Frame, T) {
         let (summary, content) = futures_util::future::join(source.summary(), content).await;
-        (Frame { section, summary }, content)
+        let age_ms = summary.age_ms.unwrap_or(0);
+        let coverage = if summary.totals.is_some() { Coverage::Live } else { Coverage::Incomplete };
+        (Frame { section, summary, age_ms, coverage, gaps: Vec::new() }, content)
+    }
+
+    /// Like [`Frame::around`], for a page whose content is one reading.
+    async fn read<T>(
+        source: &Cluster,
+        section: &'static str,
+        content: impl Future<Output = model::Result<Reading<T>>>,
+    ) -> (Frame, model::Result<T>) {
+        let (mut frame, reading) = Frame::around(source, section, content).await;
+        let value = frame.take(reading);
+        (frame, value)
+    }
+
+    /// Returns the value of a reading, and lets the header show its age and its gaps.
+    fn take<T>(&mut self, reading: model::Result<Reading<T>>) -> model::Result<T> {
+        if !reading.as_ref().is_ok_and(|reading| reading.gaps.is_empty()) {
+            self.lower(Coverage::Incomplete);
+        }
+        let Reading { value, age_ms, gaps } = reading?;
+        self.age_ms = self.age_ms.max(age_ms);
+        self.gaps.extend(gaps);
+        Ok(value)
+    }
+
+    fn lower(&mut self, coverage: Coverage) {
+        self.coverage = self.coverage.max(coverage);
+    }
+
+    fn status(&self) -> &'static str {
+        match self.coverage {
+            _ if self.age_ms > STALE_MS => "Stale",
+            Coverage::Live => "Live",
+            Coverage::PartlyLive => "Partly live",
+            Coverage::Incomplete => "Incomplete",
+        }
+    }
+
+    fn stale_ms(&self) -> u64 {
+        STALE_MS
+    }
+
+    fn collected_ms(&self) -> u64 {
+        self.summary.now_ms.saturating_sub(self.age_ms)
+    }
+
+    fn assets_version(&self) -> &'static str {
+        &crate::assets::ETAG
+    }
+
+    fn is_health_known(&self) -> bool {
+        self.summary.age_ms.is_some_and(|age_ms| age_ms <= STALE_MS)
+    }
+
+    /// Returns the notes, except for the one that the progress bar shows.
+    fn notes(&self) -> Vec<&Problem> {
+        let progress = self.summary.rebalancing.map(|it| it.describe());
+        self.summary.notes.iter().filter(|note| Some(&note.message) != progress.as_ref()).collect()
+    }
+
+    /// Says how much of `range` the history covers, unless it covers all of it.
+    fn short_history(&self, range: TimeRange) -> Option<String> {
+        let Some(start_ms) = self.summary.history_start_ms else {
+            return Some("nothing is recorded yet".to_owned());
+        };
+        let span_ms = self.summary.now_ms.saturating_sub(start_ms);
+        (span_ms < range.span_ms)
+            .then(|| format!("only the last {} are recorded", span_ms.duration()))
     }
 
     fn sections(&self) -> &'static [(&'static str, &'static str, &'static str)] {
@@ -95,6 +186,7 @@ impl Frame {
 
     fn severity(&self) -> Severity {
         match self.summary.totals {
+            _ if !self.is_health_known() => Severity::Neutral,
             Some(totals) if totals.unavailable > 0 => Severity::Critical,
             Some(_) if self.summary.problems.is_empty() => Severity::Good,
             Some(_) => Severity::Warning,
@@ -105,6 +197,7 @@ impl Frame {
     /// Returns the health in a few words.
     fn health(&self) -> String {
         match (self.summary.totals, self.summary.problems.len()) {
+            _ if !self.is_health_known() => "Health unknown".to_owned(),
             (None, _) => "Scheduler unavailable".to_owned(),
             (Some(totals), _) if totals.unavailable > 0 => {
                 format!("{} unavailable", totals.unavailable.counted("region"))
@@ -118,6 +211,16 @@ impl Frame {
     fn fail(self, problem: Problem) -> Response {
         render(&ProblemPage { frame: self, problem })
     }
+
+    /// Renders a page whose subject does not exist. A refresh succeeds, because the scheduler has
+    /// responded, and a region may merge while its page is open.
+    fn not_found(self, problem: Problem, headers: &HeaderMap) -> Response {
+        let status = match visit(headers) {
+            Visit::Open => StatusCode::NOT_FOUND,
+            Visit::Refresh => StatusCode::OK,
+        };
+        (status, self.fail(problem)).into_response()
+    }
 }
 
 #[derive(Template)]
@@ -127,10 +230,14 @@ struct ProblemPage {
     problem: Problem,
 }
 
-pub(crate) async fn not_found(source: Cluster) -> Response {
-    let frame = Frame { section: "Not found", summary: source.summary().await };
+pub(crate) async fn not_found(source: Cluster, headers: HeaderMap) -> Response {
+    let (frame, ()) = Frame::around(&source, "Not found", async {}).await;
     let problem = Problem::with_remedy("This page does not exist.", "choose a page in the menu");
-    (StatusCode::NOT_FOUND, frame.fail(problem)).into_response()
+    frame.not_found(problem, &headers)
+}
+
+fn visit(headers: &HeaderMap) -> Visit {
+    if headers.contains_key(REFRESH) { Visit::Refresh } else { Visit::Open }
 }
 
 fn render(page: &impl Template) -> Response {

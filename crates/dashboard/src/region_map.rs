@@ -67,11 +67,11 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
         Column {
             id: first.id,
             url,
-            title: format!("{name}\n{start} to {end}\n{}/s", traffic(span).bytes()),
+            title: format!("{name}\nfrom {start}\nto {end}\n{}/s", traffic(span).bytes()),
             // A label needs the width of several columns, so the last columns get none.
             label: (index % label_step == 0 && index + label_step <= count)
                 .then(|| shorten(&start, LABEL_CHARS_MAX)),
-            is_unavailable: regions.iter().any(|region| !region.is_available),
+            is_unavailable: regions.iter().any(|region| region.health.is_unavailable),
             is_found: found.iter().any(|position| span.contains(position)),
             heat: (traffic(span) as f64 * 4.0 / busiest as f64).ceil() as u64,
             cells: rows
@@ -133,6 +133,14 @@ impl Regions {
     pub(crate) fn end_key(&self, region: &Region) -> String {
         if region.end.is_empty() { "(end)".to_owned() } else { (self.format_key)(&region.end) }
     }
+
+    /// Returns a region's start key and end key without cutting them.
+    pub(crate) fn whole_keys(&self, region: &Region) -> (String, String) {
+        let format = |key: &[u8], unbounded: &str| {
+            if key.is_empty() { unbounded.to_owned() } else { (self.format_whole_key)(key) }
+        };
+        (format(&region.start, "(start)"), format(&region.end, "(end)"))
+    }
 }
 
 impl Region {
@@ -142,11 +150,15 @@ impl Region {
     }
 
     pub(crate) fn size(&self) -> String {
-        match self.size_bytes {
-            0 => UNKNOWN.to_owned(),
-            1 => "empty".to_owned(),
-            size => size.bytes(),
-        }
+        health::format::region_size(self.size_bytes).unwrap_or_else(|| UNKNOWN.to_owned())
+    }
+
+    /// Returns the number of keys, and the bytes read and written per second. They are unknown until
+    /// the region reports its size.
+    pub(crate) fn statistics(&self) -> [String; 3] {
+        [self.keys.grouped(), self.read_bytes.bytes(), self.written_bytes.bytes()].map(|text| {
+            if self.size_bytes == 0 && self.traffic() == 0 { UNKNOWN.to_owned() } else { text }
+        })
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -154,8 +166,11 @@ impl Region {
     }
 
     pub(crate) fn state(&self) -> (&'static str, Severity) {
-        if !self.is_available {
-            ("unavailable", Severity::Critical)
+        if let Some(problem) = self.health.problem() {
+            (
+                problem,
+                if self.health.is_unavailable { Severity::Critical } else { Severity::Warning },
+            )
         } else if self.replicas.iter().any(|replica| replica.is_down) {
             ("replica down", Severity::Warning)
         } else if self.replicas.iter().any(|replica| replica.is_pending) {

@@ -6,8 +6,9 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use health::format;
+use unicode_segmentation::UnicodeSegmentation as _;
 
-use crate::model::{Problem, Severity, Topic};
+use crate::model::{Cell, Problem, Severity, Table, Topic};
 
 /// The placeholder for an unknown value.
 pub(crate) const UNKNOWN: &str = "–";
@@ -97,12 +98,8 @@ impl Measurement for Option<f64> {
     }
 
     fn latency(&self) -> String {
-        match *self {
-            None => UNKNOWN.to_owned(),
-            Some(ms) if ms < 1.0 => format!("{:.0} µs", ms * 1000.0),
-            Some(ms) if ms < 1000.0 => format!("{ms:.1} ms"),
-            Some(ms) => format!("{:.1} s", ms / 1000.0),
-        }
+        let time = self.and_then(|ms| Duration::try_from_secs_f64(ms / 1000.0).ok());
+        time.map_or(UNKNOWN.to_owned(), format::duration)
     }
 
     fn percent(&self) -> String {
@@ -125,19 +122,63 @@ impl Prose for str {
     }
 }
 
-/// Shortens a key to at most `chars_max` characters. Most of the end stays, because neighbouring
-/// keys usually differ there.
-pub(crate) fn shorten(key: &str, chars_max: usize) -> String {
-    let chars: Vec<char> = key.chars().collect();
-    if chars.len() <= chars_max {
+/// Prepares a user's text for a message, in which backticks would mark code.
+pub(crate) fn literal(text: &str) -> String {
+    format::escape(text.as_bytes()).replace(r"\\", r"\").replace('`', r"\x60")
+}
+
+/// Shortens a formatted key to at most `width_max` characters on the screen. Most of the end stays,
+/// because neighbouring keys usually differ there.
+pub(crate) fn shorten(key: &str, width_max: usize) -> String {
+    let units = units(key);
+    if units.iter().map(|(_, width)| width).sum::<usize>() <= width_max {
         return key.to_owned();
     }
-    let head = chars_max / 3;
-    let tail = chars.len() - (chars_max - head - 1);
-    chars[..head].iter().chain(&['…']).chain(&chars[tail..]).collect()
+
+    let head_max = width_max / 3;
+    let head = fitting_bytes(units.iter(), head_max);
+    let tail = fitting_bytes(units.iter().rev(), width_max - head_max - 1);
+    format!("{}…{}", &key[..head], &key[key.len() - tail..])
+}
+
+/// Divides a formatted key where it can be cut, which is neither within an escape sequence nor
+/// between a letter and its marks. Returns the bytes and the width of each part.
+fn units(mut key: &str) -> Vec<(usize, usize)> {
+    let mut units = Vec::new();
+    while let Some(grapheme) = key.graphemes(true).next() {
+        let (bytes, width) = match key.as_bytes() {
+            [b'\\', b'x', b'0'..=b'f', b'0'..=b'f', ..] => (4, 4),
+            [b'\\', b' '..=b'~', ..] => (2, 2),
+            _ => (grapheme.len(), 1),
+        };
+        units.push((bytes, width));
+        key = &key[bytes..];
+    }
+    units
+}
+
+/// Returns the bytes of the first `units` that fit into `width`.
+fn fitting_bytes<'a>(units: impl Iterator<Item = &'a (usize, usize)>, width: usize) -> usize {
+    let fitting = units.scan(width, |left, (bytes, width)| {
+        *left = left.checked_sub(*width)?;
+        Some(bytes)
+    });
+    fitting.sum()
+}
+
+/// Identifies a row across updates, so that a selected text stays with its row.
+pub(crate) fn row_key(table: &Table, row: &[Cell]) -> String {
+    match &row[0] {
+        Cell::Text(id) => id.clone(),
+        _ => row[table.name].text(),
+    }
 }
 
 impl Problem {
+    pub(crate) fn new(message: impl Into<String>) -> Problem {
+        Problem { message: message.into(), remedy: None }
+    }
+
     pub(crate) fn with_remedy(message: impl Into<String>, remedy: &str) -> Problem {
         Problem { message: message.into(), remedy: Some(remedy.to_owned()) }
     }
@@ -188,6 +229,17 @@ mod tests {
     fn long_key_keeps_both_ends() {
         assert_eq!(shorten("äbcdefghi", 9), "äbcdefghi");
         assert_eq!(shorten("äbcdefghiö", 9), "äbc…fghiö");
+    }
+
+    #[test]
+    fn key_is_cut_neither_in_an_escape_nor_before_a_mark() {
+        assert_eq!(shorten(r"a\x00\x01\x02\\x41\n", 9), r"a…x41\n");
+        assert_eq!(shorten(&"ผู้".repeat(10), 6), "ผู้ผู้…ผู้ผู้ผู้");
+    }
+
+    #[test]
+    fn typed_text_is_neither_code_nor_reversed() {
+        assert_eq!(literal("`a` \\q\u{202e}"), r"\x60a\x60 \q\xe2\x80\xae");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use types::{Peer, PeerRole, StoreId, barrier::BarrierName};
 use crate::{
     ClusterSnapshot, Finding, RegionSummary, ReportedProblem,
     disks::LimitingDisk,
-    faults::ADD_SPACE,
+    faults::{ADD_SPACE, list},
     format::{self, count},
     placement::UNMET,
     quorum::{QuorumLoss, quorum_loss_advice},
@@ -25,6 +25,9 @@ use crate::{
 
 /// The fraction of free disk space below which a store is reported as low on disk space.
 const LOW_DISK: f64 = 0.05;
+
+/// The default of `replication.max-replicas`.
+const DEFAULT_REPLICAS: usize = 3;
 
 /// The health of a cluster.
 #[derive(Clone, Debug)]
@@ -211,6 +214,7 @@ impl Health {
             let findings = if clocks.is_critical() { &mut problems } else { &mut notes };
             findings.extend(clocks.findings());
         }
+        notes.extend(too_few_stores(snapshot.replicas, machines.stores()));
         notes.extend(snapshot.faults.eviction_notes());
         notes.extend_from_slice(&snapshot.faults.mixed_settings);
         notes.extend(crate::encryption::notes(snapshot).into_iter().map(Finding::without_remedy));
@@ -358,6 +362,20 @@ fn region_problems(
         )));
     }
     problems
+}
+
+/// Returns a note if the regions cannot have the configured number of replicas. A single store
+/// with the default setting gets none, because that is how every trial and test cluster runs.
+fn too_few_stores(replicas: usize, stores: usize) -> Option<Finding> {
+    if stores >= replicas || (stores <= 1 && replicas == DEFAULT_REPLICAS) {
+        return None;
+    }
+    let message = format!(
+        "`replication.max-replicas` is {replicas}, but the cluster has only {}",
+        count(stores, "store")
+    );
+    let remedy = format!("add {}, or lower the setting", count(replicas - stores, "store"));
+    Some(Finding::joined(&message, "; ", &remedy))
 }
 
 /// Converts the scheduler's reason for a blocked decommission, which usually ends with a remedy.
@@ -536,8 +554,8 @@ fn plaintext_note(ports: &[String]) -> Option<Finding> {
     ))
 }
 
-/// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
-/// raised.
+/// Returns notes about an unfinished upgrade: mixed store versions, and a feature level below the
+/// scheduler's newest.
 fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let mut stores_by_version = BTreeMap::<&str, Vec<String>>::new();
     for (store, _) in snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
@@ -558,23 +576,24 @@ fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         notes.push(Finding::without_remedy(format!("mixed versions: {groups}")));
     }
 
-    if let Some(levels) = &snapshot.levels
-        && levels.cluster < levels.newest
-        && levels.stores.iter().all(|store| store.knows >= levels.newest)
-    {
-        notes.push(Finding::joined(
-            "all nodes are upgraded",
-            ": ",
-            "run `tinykv level raise` to finalize the upgrade",
-        ));
-    }
+    let Some(levels) = snapshot.levels.as_ref().filter(|it| it.cluster < it.newest) else {
+        return notes;
+    };
+    let old = levels.stores.iter().filter(|store| store.knows < levels.newest);
+    let old: Vec<u64> = old.map(|store| store.id.0).collect();
+    notes.push(if old.is_empty() {
+        let remedy = "run `tinykv level raise` to finalize the upgrade";
+        Finding::joined("all nodes are upgraded", ": ", remedy)
+    } else {
+        let message = format!(
+            "the upgrade is unfinished: feature level {} needs a newer version on {} ({})",
+            levels.newest,
+            count(old.len(), "store"),
+            list(&old)
+        );
+        Finding::joined(&message, "; ", "upgrade every node, then run `tinykv level raise`")
+    });
     notes
-}
-
-/// Returns whether the region can serve reads and writes, i.e. whether its leader and a majority of
-/// its voters are on available stores.
-pub fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
-    has_leader(info, available) && has_quorum(info, available)
 }
 
 /// Returns whether the region's live voters form a quorum.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use client::{ClusterState, KeyLayout};
+use client::{Client, ClusterState, KeyLayout};
 use serde::Serialize;
 use types::{
     ApiMode, Bytes, KeyMode,
@@ -55,24 +55,82 @@ impl KeyFormat {
     /// A caller may cut a key or a boundary to this length without changing how it is formatted.
     pub const SIGNIFICANT_BYTES: usize = 28 * GROUP_BYTES;
 
+    /// Fetches the format of the keys in `client`'s cluster.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn fetch(client: &Client) -> client::Result<KeyFormat> {
+        let mut keys = KeyFormat { state: client.cluster_state().await?, keyspaces: [].into() };
+        if keys.state.api_mode == ApiMode::V2 {
+            keys.keyspaces.extend(client.keyspaces().await?.into_iter().map(|it| (it.id, it.name)));
+        }
+        Ok(keys)
+    }
+
     /// Formats a region boundary.
     pub fn boundary(&self, boundary: &[u8]) -> String {
-        let is_raw =
-            self.state.api_mode == ApiMode::V1Ttl || self.state.key_mode == Some(KeyMode::Raw);
-        if !is_raw && let Some(request_key) = decode(boundary) {
-            return self.request_key(&request_key);
+        match decode(boundary).filter(|_| !self.is_raw()) {
+            Some(request_key) => self.request_key(&request_key),
+            None => shorten(boundary, SHOWN_BYTES_MAX),
         }
-        shorten(boundary)
+    }
+
+    /// Formats a region boundary without cutting it.
+    pub fn whole_boundary(&self, boundary: &[u8]) -> String {
+        match key::decode_exact(boundary).filter(|_| !self.is_raw()) {
+            Some(request_key) => self.label(&request_key, usize::MAX),
+            None => escape(boundary),
+        }
     }
 
     /// Formats a key as it appears in requests and locks.
     pub fn request_key(&self, key: &[u8]) -> String {
+        self.label(key, SHOWN_BYTES_MAX)
+    }
+
+    fn label(&self, key: &[u8], bytes_max: usize) -> String {
         let (keyspace, user_key) = self.split_keyspace(key);
-        let text = describe(user_key);
+        let text = describe(user_key, bytes_max);
         match keyspace {
             Some(keyspace) => tagged(&keyspace_tag(&keyspace, key), &text),
             None => text,
         }
+    }
+
+    fn is_raw(&self) -> bool {
+        self.state.api_mode == ApiMode::V1Ttl || self.state.key_mode == Some(KeyMode::Raw)
+    }
+
+    /// Converts a key that was shown with a keyspace or a table to the encoding of region boundaries.
+    /// Returns `None` if the text has neither, so that it is a plain user key.
+    ///
+    /// # Errors
+    /// Returns the reason if the text does not determine a key.
+    pub fn parse_label(&self, text: &str) -> Result<Option<Bytes>, String> {
+        let (keyspace, text) = self.split_keyspace_tag(text);
+        let table = split_tag(text).and_then(|(tag, rest)| Some((tag, parse_table(tag)?, rest)));
+        let user_key = match (table, split_tag(text)) {
+            (Some((_, prefix, "")), _) => prefix,
+            (Some((tag, prefix, rest)), _) => {
+                // The text of other values does not tell their types.
+                let handle =
+                    encode_int(rest).filter(|_| tag.ends_with(" row")).ok_or_else(|| {
+                        format!("column values cannot be converted to a key; use only [{tag}]")
+                    })?;
+                [&prefix[..], &handle].concat()
+            }
+            _ if keyspace.is_some() => parse::bytes::key(text)?,
+            (_, Some((tag, _))) if self.state.api_mode == ApiMode::V2 => {
+                return match tag.strip_suffix(" txn").or(tag.strip_suffix(" raw")) {
+                    Some(name) => Err(format!("no keyspace is named {}", escape(name.as_bytes()))),
+                    None => Ok(None),
+                };
+            }
+            _ => return Ok(None),
+        };
+
+        let request_key = [&keyspace.unwrap_or_default()[..], &user_key].concat();
+        Ok(Some(if self.is_raw() { request_key.into() } else { key::encode(&request_key) }))
     }
 
     /// Names a prefix of request keys. [`KeyFormat::parse_prefix`] reverses the label, which is
@@ -107,15 +165,17 @@ impl KeyFormat {
     /// Parses a user key, or a label from [`KeyFormat::prefix_name`]. Returns the start of the
     /// keyspace's request keys if the text names one, and the user key.
     pub(crate) fn parse_prefix(&self, text: &str) -> Result<(Option<Bytes>, Bytes), String> {
-        let in_keyspace =
-            split_tag(text).and_then(|(tag, rest)| Some((self.parse_keyspace(tag)?, rest)));
-        let (keyspace, text) =
-            in_keyspace.map_or((None, text), |(start, rest)| (Some(start), rest));
-
+        let (keyspace, text) = self.split_keyspace_tag(text);
         let in_table = split_tag(text).and_then(|(tag, rest)| Some((parse_table(tag)?, rest)));
         let (mut key, text) = in_table.unwrap_or((Vec::new(), text));
         key.extend(parse::bytes::key(text)?);
         Ok((keyspace, key.into()))
+    }
+
+    /// Returns the prefix of the keyspace's request keys if `text` starts with one, and the rest.
+    fn split_keyspace_tag<'a>(&self, text: &'a str) -> (Option<Bytes>, &'a str) {
+        let found = split_tag(text).and_then(|(tag, rest)| Some((self.parse_keyspace(tag)?, rest)));
+        found.map_or((None, text), |(start, rest)| (Some(start), rest))
     }
 
     /// Returns the prefix of the request keys that a tag such as `shop txn` stands for.
@@ -169,28 +229,44 @@ fn split_tag(text: &str) -> Option<(&str, &str)> {
 
 /// Returns the prefix of TiDB's keys that a tag such as `table 114 row` stands for.
 fn parse_table(tag: &str) -> Option<Vec<u8>> {
-    let int = |text: &str| Some((text.parse::<i64>().ok()? ^ i64::MIN).to_be_bytes());
     match Vec::from_iter(tag.split(' '))[..] {
-        ["table", table] => Some([&b"t"[..], &int(table)?].concat()),
-        ["table", table, "row"] => Some([&b"t"[..], &int(table)?, b"_r"].concat()),
+        ["table", table] => Some([&b"t"[..], &encode_int(table)?].concat()),
+        ["table", table, "row"] => Some([&b"t"[..], &encode_int(table)?, b"_r"].concat()),
         ["table", table, "index", index] => {
-            Some([&b"t"[..], &int(table)?, b"_i", &int(index)?].concat())
+            Some([&b"t"[..], &encode_int(table)?, b"_i", &encode_int(index)?].concat())
         }
         _ => None,
     }
 }
 
-fn describe(key: &[u8]) -> String {
+/// Converts a decimal number to TiDB's memcomparable encoding.
+fn encode_int(text: &str) -> Option<[u8; 8]> {
+    Some((text.parse::<i64>().ok()? ^ i64::MIN).to_be_bytes())
+}
+
+fn describe(key: &[u8], bytes_max: usize) -> String {
     // TiDB splits regions at the bare prefixes of its tables.
     if key.starts_with(b"t\x80")
         && let Some((table, [])) = split_int(&key[1..])
     {
         return format!("[table {table}]");
     }
-    TableKey::parse(key).map_or_else(|| shorten(key), describe_table_key)
+    if let Some(key) = TableKey::parse(key) {
+        return describe_table_key(key, bytes_max);
+    }
+
+    // Another key must not look like one of a table.
+    let text = shorten(key, bytes_max);
+    match split_tag(&text).and_then(|(tag, _)| parse_table(tag)) {
+        Some(_) => format!("\\x5b{}", &text[1..]),
+        None => text,
+    }
 }
 
-fn describe_table_key(TableKey { table, index, mut rest, .. }: TableKey<'_>) -> String {
+fn describe_table_key(
+    TableKey { table, index, mut rest, .. }: TableKey<'_>,
+    bytes_max: usize,
+) -> String {
     let mut text = match index {
         Some(index) => format!("[table {table} index {index}]"),
         None => format!("[table {table} row]"),
@@ -201,11 +277,12 @@ fn describe_table_key(TableKey { table, index, mut rest, .. }: TableKey<'_>) -> 
 
     let mut separator = " ";
     while !rest.is_empty() {
-        if text.len() > SHOWN_BYTES_MAX {
+        if text.len() > bytes_max {
             return text + "…";
         }
         let value;
-        (value, rest) = split_column(rest).unwrap_or_else(|| (shorten(rest), &[]));
+        (value, rest) =
+            split_column(rest, bytes_max).unwrap_or_else(|| (shorten(rest, bytes_max), &[]));
         text = text + separator + &value;
         separator = ", ";
     }
@@ -213,7 +290,7 @@ fn describe_table_key(TableKey { table, index, mut rest, .. }: TableKey<'_>) -> 
 }
 
 /// Formats the first column of a TiDB key, if its type is one that needs no schema.
-fn split_column(columns: &[u8]) -> Option<(String, &[u8])> {
+fn split_column(columns: &[u8], bytes_max: usize) -> Option<(String, &[u8])> {
     const NULL: u8 = 0;
     const BYTES: u8 = 1;
     const INT: u8 = 3;
@@ -223,7 +300,8 @@ fn split_column(columns: &[u8]) -> Option<(String, &[u8])> {
     match *flag {
         NULL => Some(("NULL".to_owned(), data)),
         BYTES => {
-            key::decode(data).map(|(text, len)| (format!("'{}'", shorten(&text)), &data[len..]))
+            let (text, len) = key::decode(data)?;
+            Some((format!("'{}'", shorten(&text, bytes_max)), &data[len..]))
         }
         INT => split_int(data).map(|(number, rest)| (number.to_string(), rest)),
         UINT => {
@@ -245,14 +323,14 @@ fn decode(boundary: &[u8]) -> Option<Vec<u8>> {
     (decoded.len() > SHOWN_BYTES_MAX).then_some(decoded)
 }
 
-fn shorten(key: &[u8]) -> String {
-    if key.len() <= SHOWN_BYTES_MAX {
+fn shorten(key: &[u8], bytes_max: usize) -> String {
+    if key.len() <= bytes_max {
         return escape(key);
     }
 
     // Do not cut inside a UTF-8 character, which has at most three continuation bytes.
     let is_start = |at: &usize| key[*at] & 0xc0 != 0x80;
-    let end = (SHOWN_BYTES_MAX - 3..=SHOWN_BYTES_MAX).rfind(is_start).unwrap_or(SHOWN_BYTES_MAX);
+    let end = (bytes_max - 3..=bytes_max).rfind(is_start).unwrap_or(bytes_max);
     escape(&key[..end]) + "…"
 }
 
@@ -334,6 +412,32 @@ mod tests {
             }
         }
         assert_eq!(format(ApiMode::V1, None).prefix_name(&rows).label, "[table 114 row]");
+    }
+
+    #[test]
+    fn shown_key_parses_back_to_its_boundary() {
+        let row =
+            [&b"t"[..], &encode_int("114").unwrap(), b"_r", &encode_int("-5").unwrap()].concat();
+        let long = [&b"x\0\0\x07"[..], &[b'k'; 500]].concat();
+        let v2 = format(ApiMode::V2, None);
+        let request_keys: [&[u8]; 7] = [
+            b"x\0\0\x07cart/a/1",
+            b"r\0\x01\0\xff",
+            b"x\0\0\0[shop txn] a",
+            b"x\0\0\0[table 7 row] 1",
+            &row,
+            &[b"x\0\0\x07", &row[..]].concat(),
+            &long,
+        ];
+        for boundary in request_keys.map(key::encode) {
+            let label = v2.whole_boundary(&boundary);
+            assert_eq!(v2.parse_label(&label), Ok(Some(boundary)), "{label}");
+        }
+
+        assert_eq!(v2.parse_label("[draft] a"), Ok(None));
+        assert_eq!(format(ApiMode::V1, None).parse_label("[shop txn] a"), Ok(None));
+        assert!(v2.parse_label("[shoe txn] a").is_err());
+        assert!(v2.parse_label("[table 114 index 2] 7").is_err());
     }
 
     #[test]

@@ -40,8 +40,7 @@ pub use clocks::Clocks;
 pub use disks::DiskSpeed;
 pub use encryption::{Encryption, KeyUsage, NodeKeys};
 pub use evaluate::{
-    Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, is_settling,
-    node_problems,
+    Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_settling, node_problems,
 };
 pub use faults::{Faults, HARMLESS_FAULTS, StoreFaults};
 pub use finding::Finding;
@@ -52,4 +51,4 @@ pub use rebalancing::Rebalancing;
 pub use snapshot::{
     ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores, visit_regions,
 };
-pub use summary::{ImpairedStores, RegionSummary, Summarizer, region_info};
+pub use summary::{ImpairedStores, RegionHealth, RegionSummary, Summarizer, region_info};

@@ -134,7 +134,7 @@ pub(crate) mod tests {
             [(&[1, 2], true), (&[1, 3, 4], true), (&[1, 3], false), (&[1, 4], false)];
         for (ids, has_quorum) in cases {
             let live = ids.iter().copied().map(StoreId).collect();
-            assert_eq!(crate::is_available(&joint_region(), &live), has_quorum, "{ids:?}");
+            assert_eq!(crate::has_quorum(&joint_region(), &live), has_quorum, "{ids:?}");
             assert_eq!(
                 quorum_loss_advice(&[joint_region()], &live).is_none(),
                 has_quorum,

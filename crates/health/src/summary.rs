@@ -57,6 +57,19 @@ pub struct ImpairedStores {
     pub full: BTreeSet<StoreId>,
 }
 
+/// The health of one region. A [`RegionSummary`] counts the regions with each of these conditions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RegionHealth {
+    /// Whether the region has no leader, no quorum or no intact replica, or makes no progress.
+    pub is_unavailable: bool,
+    /// Whether full disks keep the region from accepting new data.
+    pub is_read_only: bool,
+    /// The number of voters that respond.
+    pub live_replicas: usize,
+    /// The configured number of replicas, capped at the number of stores.
+    pub expected_replicas: usize,
+}
+
 /// Builds a [`RegionSummary`] from regions in key order.
 #[derive(Debug, Default)]
 pub struct Summarizer {
@@ -96,6 +109,24 @@ impl RegionSummary {
             }
         }
         is_complete.then_some(lasting)
+    }
+}
+
+impl RegionHealth {
+    /// Returns whether the region has fewer live replicas than expected.
+    pub fn is_under_replicated(&self) -> bool {
+        self.live_replicas < self.expected_replicas
+    }
+
+    /// Returns the name of the region's worst condition, if it has any.
+    pub fn problem(&self) -> Option<&'static str> {
+        if self.is_unavailable {
+            Some("unavailable")
+        } else if self.is_read_only {
+            Some("read-only")
+        } else {
+            self.is_under_replicated().then_some("under-replicated")
+        }
     }
 }
 
@@ -169,35 +200,45 @@ impl Summarizer {
         }
     }
 
+    /// Evaluates a region without counting it.
+    pub fn health_of(&self, info: &RegionInfo) -> RegionHealth {
+        let is_quorate = has_quorum(info, &self.available);
+        let configured = self.overrides.replicas(&info.region.range, self.replicas);
+        RegionHealth {
+            is_unavailable: !has_leader(info, &self.available)
+                || !is_quorate
+                || self.blocked.contains(&info.region.id.0),
+            is_read_only: info.leader.is_some_and(|leader| self.full.contains(&leader))
+                || (is_quorate && !has_quorum(info, &self.writable)),
+            live_replicas: live_voters(info, &self.available),
+            expected_replicas: configured.min(self.machines.stores()),
+        }
+    }
+
     /// Counts the next region.
     pub fn add(&mut self, info: &RegionInfo) {
+        let health = self.health_of(info);
         let Summarizer { available, summary, .. } = self;
         let id = info.region.id.0;
         let range = &info.region.range;
-        let is_led = has_leader(info, available);
-        let is_quorate = has_quorum(info, available);
-        let is_unavailable = !is_led || !is_quorate || self.blocked.contains(&id);
-        let is_read_only = info.leader.is_some_and(|leader| self.full.contains(&leader))
-            || (is_quorate && !has_quorum(info, &self.writable));
-        let replicas = self.overrides.replicas(range, self.replicas).min(self.machines.stores());
         let follows_gap = self.previous_end.as_ref().is_some_and(|end| *end < range.start);
         self.previous_end = Some(range.end.clone()).filter(|end| !end.is_empty());
 
         let counts = &mut summary.counts;
         counts.count += 1;
-        counts.leaderless += usize::from(!is_led);
-        counts.unavailable += usize::from(is_unavailable);
-        counts.read_only += usize::from(is_read_only);
-        counts.under_replicated += usize::from(live_voters(info, available) < replicas);
+        counts.leaderless += usize::from(!has_leader(info, available));
+        counts.unavailable += usize::from(health.is_unavailable);
+        counts.read_only += usize::from(health.is_read_only);
+        counts.under_replicated += usize::from(health.is_under_replicated());
         counts.on_one_machine += usize::from(self.machines.check_region(info));
         counts.unknown_ranges += usize::from(follows_gap);
 
-        if !is_quorate {
+        if health.is_unavailable && !has_quorum(info, available) {
             summary.unreachable_quorums.add(info, available);
         }
         // A replaced store is lost even while its last heartbeat is recent.
         summary.lost_quorums.add(info, &self.surviving);
-        if is_unavailable && summary.unavailable_examples.len() < EXAMPLES_MAX {
+        if health.is_unavailable && summary.unavailable_examples.len() < EXAMPLES_MAX {
             summary.unavailable_examples.push(id);
         }
 

@@ -13,7 +13,7 @@ use client::{Client, dial};
 use futures_util::future::join_all;
 use proto::internal::{WorkloadRequest, store_monitor_client::StoreMonitorClient};
 use tonic::{Response, Status, transport::Channel};
-use types::{ApiMode, Code, StoreId};
+use types::{Code, StoreId};
 
 pub use self::{
     locks::{Ending, Holder, Locks, Waiter},
@@ -59,6 +59,21 @@ pub struct Table {
     pub bar: &'static [usize],
     /// The cells, row by row.
     pub rows: Vec<Vec<Cell>>,
+    /// What the dashboard adds to each row. Empty if it adds nothing.
+    pub extras: Vec<RowExtra>,
+    /// Whether [`Table::truncate`] has dropped rows.
+    pub is_cut: bool,
+}
+
+/// The parts of a row that do not fit into a line of text.
+#[derive(Clone, Debug, Default)]
+pub struct RowExtra {
+    /// The formatted keys after the one that names the row.
+    pub next_keys: Vec<String>,
+    /// The number of further keys.
+    pub omitted_keys: u64,
+    /// The command that acts on the row.
+    pub command: String,
 }
 
 /// A value in a [`Table`]. Text has no control characters.
@@ -86,11 +101,7 @@ impl Monitor {
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     pub async fn connect(client: &Client, timeout: Duration) -> client::Result<Monitor> {
-        let mut keys = KeyFormat { state: client.cluster_state().await?, keyspaces: [].into() };
-        if keys.state.api_mode == ApiMode::V2 {
-            keys.keyspaces.extend(client.keyspaces().await?.into_iter().map(|it| (it.id, it.name)));
-        }
-
+        let keys = KeyFormat::fetch(client).await?;
         let mut stores = Vec::new();
         for store in client.stores().await? {
             let connection = dial::Dialer::to(&store.address, timeout, client.security())
@@ -160,6 +171,13 @@ impl StoreFailure {
 }
 
 impl Table {
+    /// Keeps the first `limit` rows, and remembers whether there were more.
+    pub fn truncate(&mut self, limit: usize) {
+        self.is_cut |= self.rows.len() > limit;
+        self.rows.truncate(limit);
+        self.extras.truncate(limit);
+    }
+
     /// Returns whether the column at `index` holds numbers.
     pub fn is_numeric(&self, index: usize) -> bool {
         self.rows.first().is_some_and(|row| row[index].number().is_some())

@@ -13,7 +13,7 @@ pub use crate::{
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
     monitoring::{
         backups::progress as backup_progress,
-        store_states::{StoreEvent, StoreWatcher},
+        store_states::{Pauses, StoreEvent, StoreWatcher},
     },
     service::pd::{Member, PdService, status},
 };

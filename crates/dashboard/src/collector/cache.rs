@@ -2,7 +2,8 @@
 //!
 //! One worker computes the value, so any number of open pages cause one computation at a time. The
 //! worker runs in the scheduler's task set and not in a request, so a slow computation neither
-//! delays a response nor is cancelled with it.
+//! delays a response nor is cancelled with it. A request may therefore get an old value, and
+//! always gets the value's age.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,8 +40,17 @@ pub(crate) struct Worker<T> {
     demand: Arc<Notify>,
 }
 
+/// A value from a cache.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Aged<T> {
+    pub(crate) value: Arc<T>,
+    /// The time since the computation started.
+    pub(crate) age_ms: u64,
+}
+
 struct Entry<T> {
     value: Arc<T>,
+    started_at: Instant,
     computed_at: Instant,
     fresh_for: Duration,
 }
@@ -48,6 +58,11 @@ struct Entry<T> {
 impl<T> Entry<T> {
     fn is_fresh(&self) -> bool {
         self.computed_at.elapsed() < self.fresh_for
+    }
+
+    fn aged(&self) -> Aged<T> {
+        let age_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Aged { value: Arc::clone(&self.value), age_ms }
     }
 }
 
@@ -61,10 +76,10 @@ pub(crate) fn new<T>() -> (Cache<T>, Worker<T>) {
 impl<T> Cache<T> {
     /// Returns a fresh value, or the previous value if the worker takes too long or has stopped.
     /// Returns `None` if there is neither.
-    pub(crate) async fn get(&self) -> Option<Arc<T>> {
+    pub(crate) async fn get(&self) -> Option<Aged<T>> {
         let mut receiver = self.entry.clone();
         let wait = match &*receiver.borrow_and_update() {
-            Some(entry) if entry.is_fresh() => return Some(Arc::clone(&entry.value)),
+            Some(entry) if entry.is_fresh() => return Some(entry.aged()),
             Some(entry) if entry.computed_at.elapsed() < entry.fresh_for + RECENT => WAIT_IF_RECENT,
             _ => WAIT_MAX,
         };
@@ -72,7 +87,7 @@ impl<T> Cache<T> {
         let computed =
             async { while receiver.changed().await.is_ok() && receiver.borrow().is_none() {} };
         let _ = timeout(wait, computed).await;
-        self.entry.borrow().as_ref().map(|entry| Arc::clone(&entry.value))
+        self.entry.borrow().as_ref().map(Entry::aged)
     }
 }
 
@@ -93,10 +108,11 @@ impl<T> Worker<T> {
                 continue;
             }
 
+            let started_at = Instant::now();
             if let Some((value, cost)) = compute().await {
                 let value = Arc::new(value);
                 let fresh_for = FRESH_MIN.max(cost * FRESH_PER_COST);
-                let entry = Entry { value, computed_at: Instant::now(), fresh_for };
+                let entry = Entry { value, started_at, computed_at: Instant::now(), fresh_for };
                 self.entry.send_replace(Some(entry));
             }
         }
@@ -133,8 +149,8 @@ mod tests {
         for round in 1..=3 {
             sleep(Duration::from_secs(3600)).await;
             let values = join_all((0..50).map(|_| cache.get())).await;
-            assert!(values.iter().all(|value| value.as_deref() == Some(&round)));
-            assert_eq!(cache.get().await.as_deref(), Some(&round));
+            assert!(values.iter().all(|value| value.as_ref().is_some_and(|it| *it.value == round)));
+            assert_eq!(cache.get().await, Some(Aged { value: Arc::new(round), age_ms: 100 }));
             assert_eq!(runs.load(Relaxed), round);
         }
     }
@@ -146,6 +162,8 @@ mod tests {
         assert_eq!((cache.get().await, start.elapsed()), (None, WAIT_MAX));
         sleep(Duration::from_secs(5)).await;
         let start = Instant::now();
-        assert_eq!((cache.get().await.as_deref(), start.elapsed()), (Some(&1), WAIT_IF_RECENT));
+        // The age includes the computation and both waits.
+        let old = Aged { value: Arc::new(1), age_ms: 7300 };
+        assert_eq!((cache.get().await, start.elapsed()), (Some(old), WAIT_IF_RECENT));
     }
 }

@@ -1,6 +1,12 @@
 //! Turns the scheduler's events into the sentences of the timeline.
 
-use health::{KeyFormat, format::count, redact::SPLIT_AT};
+use std::time::Duration;
+
+use health::{
+    KeyFormat,
+    format::{age, count, escape},
+    redact::SPLIT_AT,
+};
 use proto::internal::{
     ConsoleEvent,
     console_event::{Severity, Topic},
@@ -58,7 +64,9 @@ pub(crate) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
         Event::Setting { name, value } if value.is_empty() => {
             scheduler(format!("setting {name} was cleared"))
         }
-        Event::Setting { name, value } => scheduler(format!("setting {name} changed to {value}")),
+        Event::Setting { name, value } => {
+            scheduler(format!("setting {name} changed to {}", escape(value.as_bytes())))
+        }
         Event::LevelRaised(level) => scheduler(format!("the feature level was raised to {level}")),
     }
 }
@@ -85,6 +93,13 @@ pub(crate) fn store_change(id: StoreId, event: StoreEvent) -> Option<ConsoleEven
         | StoreEvent::Removed => return None,
     };
     Some(new(Topic::Store, severity, format!("store {id} {change}")))
+}
+
+/// Describes that a scheduler member has just resumed.
+pub(crate) fn pause(member: u64, length: Duration) -> ConsoleEvent {
+    let length = age(length.as_secs());
+    let message = format!("scheduler {member} was paused or starved of CPU time for {length}");
+    new(Topic::Scheduler, Severity::Warning, message)
 }
 
 /// Describes that all replicas of a region are corrupt.

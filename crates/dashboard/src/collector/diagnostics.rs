@@ -128,7 +128,7 @@ fn describe_view(view: &View, now_ms: u64) -> Value {
         let stores: Vec<u64> = region.replicas.iter().map(|replica| replica.store).collect();
         json!({ "id": region.id, "leader_store": region.leader, "stores": stores })
     };
-    let unavailable = view.regions.regions.iter().filter(|region| !region.is_available);
+    let unavailable = view.regions.regions.iter().filter(|region| region.health.is_unavailable);
     let store = |store: &model::Store| {
         let model::Store { id, address, state, version, .. } = store;
         json!({ "id": id, "address": address, "state": state, "version": version })

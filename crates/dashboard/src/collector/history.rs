@@ -138,6 +138,12 @@ impl History {
         self.samples.iter()
     }
 
+    /// Returns the time of the oldest sample or rollup.
+    pub(crate) fn start_ms(&self) -> Option<u64> {
+        let oldest = [self.samples.front(), self.rollups.samples().next()];
+        oldest.into_iter().flatten().map(|sample| sample.at_ms).min()
+    }
+
     /// Returns the samples of the last `span_ms`, oldest first. Beyond an hour, rollups replace the
     /// samples that they cover.
     pub(crate) fn last(&self, span_ms: u64, now_ms: u64) -> Vec<&TrafficSample> {
@@ -156,6 +162,11 @@ impl History {
     /// Returns the nodes of the latest sample.
     pub(crate) fn latest_nodes(&self) -> &[NodeSample] {
         self.samples.back().map_or(&[], |sample| &sample.nodes)
+    }
+
+    /// Returns the store that has started last, with its uptime in the last round.
+    pub(crate) fn youngest_store(&self) -> Option<(StoreId, u64)> {
+        self.loads.iter().map(|(id, load)| (*id, load.uptime_ms)).min_by_key(|(_, ms)| *ms)
     }
 
     /// Returns a store's load, or `None` if the store did not respond in the last round.

@@ -21,7 +21,7 @@ use proto::internal::{
 use rpc::monitoring::usage::UsageMeter;
 use runtime::{Clock, Rng};
 use scheduler::{Event, Events, StoreFilter};
-use scheduler_server::web::StoreWatcher;
+use scheduler_server::web::{Pauses, StoreWatcher};
 use tokio::time::sleep;
 use types::{
     RegionId,
@@ -185,8 +185,14 @@ impl Recorder {
         let mut previous = self.clock.monotonic();
         let mut leaderless = 0;
         let mut was_disk_slow = false;
+        let mut pauses = Pauses::default();
 
         loop {
+            let now = self.clock.monotonic();
+            if let Some(length) = pauses.poll(now) {
+                self.add(now, describe::pause(nodes.pd.member().id, length));
+            }
+
             let current = *leadership.borrow_and_update();
             if current.is_serving && watcher.is_none() {
                 let message = format!("scheduler {id} became the leader");
@@ -206,7 +212,7 @@ impl Recorder {
             self.add_core_events(nodes, scheduler.take_events(), previous);
             previous = self.clock.monotonic();
             if let Some(watcher) = &mut watcher {
-                self.watch_stores(nodes, watcher);
+                self.watch_stores(nodes, watcher, pauses, now);
             }
 
             // Wake up early if the leadership changes.
@@ -251,7 +257,13 @@ impl Recorder {
         is_slow
     }
 
-    fn watch_stores(&self, nodes: &Nodes, watcher: &mut StoreWatcher) {
+    fn watch_stores(
+        &self,
+        nodes: &Nodes,
+        watcher: &mut StoreWatcher,
+        pauses: Pauses,
+        now: Duration,
+    ) {
         let read = nodes.pd.scheduler().inspect(|member| {
             let stores = member.state().all_stores(StoreFilter::All).map(|stores| stores.value);
             let config = member.state().schedule_config().clone();
@@ -263,7 +275,7 @@ impl Recorder {
         for region in watcher.poll_corrupt_regions(corrupt) {
             self.add_now(describe::corrupt_region(region));
         }
-        let changes = watcher.poll(&stores, &config, self.clock.monotonic());
+        let changes = watcher.poll(&stores, &config, pauses, now);
         let events =
             changes.into_iter().filter_map(|(id, change)| describe::store_change(id, change));
         for event in events {

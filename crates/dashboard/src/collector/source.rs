@@ -1,8 +1,11 @@
 //! Implements the dashboard's [`Source`] on top of the caches and the records.
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
-use crate::model::{self, Metric, Problem, Severity, Source, Topic};
+use crate::{
+    model::{self, Metric, Problem, Reading, Severity, Source, Topic, Visit},
+    text::{Integer as _, literal},
+};
 use async_trait::async_trait;
 use client::KeyLayout;
 use config::{Config, Overrides};
@@ -13,14 +16,20 @@ use scheduler_server::web::PdService;
 use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
 use crate::collector::{
-    cache::Cache,
+    cache::{Aged, Cache},
     describe,
     history::History,
     nodes::Nodes,
     recorder::Recorder,
     view::{View, problem},
-    workload::{PAGE_TIMEOUT, Scans},
+    workload::{PAGE_TIMEOUT, Scans, SpaceRequest},
 };
+
+/// The time that the stores' profiles cover.
+const PROFILE_MS: u64 = 60_000;
+
+/// The heatmap has stopped if its last column is older. The leader adds one every ten seconds.
+const COLUMN_AGE_MAX_MS: u64 = 30_000;
 
 /// The data behind one member's dashboard.
 pub(crate) struct ClusterSource {
@@ -31,8 +40,8 @@ pub(crate) struct ClusterSource {
     pub(crate) view: Arc<Cache<View>>,
     /// A second view for large clusters, which only the pages that show regions request.
     pub(crate) listing: Arc<Cache<View>>,
-    pub(crate) transactions: Cache<model::Transactions>,
-    pub(crate) top: Cache<model::Tables>,
+    pub(crate) transactions: Cache<(model::Transactions, Vec<Problem>)>,
+    pub(crate) top: Cache<(Vec<model::Table>, Vec<Problem>)>,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) scans: Scans,
     pub(crate) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
@@ -45,9 +54,9 @@ fn not_ready() -> Problem {
     )
 }
 
-pub(crate) fn invalid_key(reason: impl Display) -> Problem {
+pub(crate) fn invalid_key(reason: impl AsRef<str>) -> Problem {
     let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
-    problem(format!("invalid key: {reason}"), remedy)
+    problem(format!("invalid key: {}", literal(reason.as_ref())), remedy)
 }
 
 impl ClusterSource {
@@ -56,17 +65,31 @@ impl ClusterSource {
         layouts.map_err(|_| not_ready())?
     }
 
-    async fn view(&self) -> model::Result<Arc<View>> {
+    async fn view(&self) -> model::Result<Aged<View>> {
         self.view.get().await.ok_or_else(not_ready)
     }
+}
+
+/// Reads a cache whose value lists its own gaps.
+async fn read<T: Clone>(cache: &Cache<(T, Vec<Problem>)>) -> model::Result<Reading<T>> {
+    let Aged { value, age_ms } = cache.get().await.ok_or_else(not_ready)?;
+    let (value, gaps) = Arc::unwrap_or_clone(value);
+    Ok(Reading { value, age_ms, gaps })
 }
 
 #[async_trait]
 impl Source for ClusterSource {
     async fn summary(&self) -> model::Summary {
-        let (problems, notes, totals) = match self.view().await {
-            Ok(view) => (view.problems.clone(), view.notes.clone(), view.totals),
-            Err(problem) => (vec![problem], Vec::new(), None),
+        let health = match self.view().await {
+            Ok(Aged { value: view, age_ms }) => model::Summary {
+                age_ms: Some(age_ms),
+                problems: view.problems.clone(),
+                notes: view.notes.clone(),
+                rebalancing: view.rebalancing,
+                totals: view.totals,
+                ..model::Summary::default()
+            },
+            Err(problem) => model::Summary { problems: vec![problem], ..model::Summary::default() },
         };
         let api_mode = self.pd.scheduler().api_mode();
         let pinned =
@@ -86,9 +109,8 @@ impl Source for ClusterSource {
             api_mode: api_mode.name().to_owned(),
             key_mode,
             has_keyspaces: api_mode == ApiMode::V2,
-            problems,
-            notes,
-            totals,
+            history_start_ms: self.recorder.records().history.start_ms(),
+            ..health
         }
     }
 
@@ -101,14 +123,17 @@ impl Source for ClusterSource {
         node_history(&self.recorder.records().history.last(span_ms, self.clock.wall_ms()))
     }
 
-    async fn nodes(&self) -> model::Result<model::Nodes> {
-        let mut nodes = self.view().await?.nodes.clone();
+    async fn nodes(&self) -> model::Result<Reading<model::Nodes>> {
+        let Aged { value: view, age_ms } = self.view().await?;
+        let mut nodes = view.nodes.clone();
         add_load(&mut nodes, &self.recorder.records().history);
-        Ok(nodes)
+        Ok(Reading { value: nodes, age_ms, gaps: view.gaps.clone() })
     }
 
-    async fn regions(&self) -> model::Result<Arc<model::Regions>> {
-        crate::collector::all_regions(&self.view, &self.listing).await.ok_or_else(not_ready)
+    async fn regions(&self) -> model::Result<Reading<Arc<model::Regions>>> {
+        let view = crate::collector::all_regions(&self.view, &self.listing).await;
+        let Aged { value: view, age_ms } = view.ok_or_else(not_ready)?;
+        Ok(Reading { value: Arc::clone(&view.regions), age_ms, gaps: view.gaps.clone() })
     }
 
     async fn rules_at(&self, start: &[u8]) -> model::Result<Vec<(String, String)>> {
@@ -121,40 +146,72 @@ impl Source for ClusterSource {
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {
+        let keys = self.nodes.key_format().ok_or_else(not_ready)?;
+        let unusable = |reason: String| Problem::new(format!("invalid key: {}", literal(&reason)));
+        if let Some(boundary) = keys.parse_label(key).map_err(unusable)? {
+            return Ok(vec![boundary]);
+        }
+
         let key = Bytes::from(parse::bytes::key(key).map_err(invalid_key)?);
         let encode = |layout: &KeyLayout| layout.region_key(&layout.request_key(key.clone()));
         Ok(self.layouts(keyspace)?.iter().map(encode).collect())
     }
 
-    async fn heatmap(&self, metric: Metric) -> model::Result<model::Heatmap> {
+    async fn heatmap(&self, metric: Metric) -> model::Result<Reading<model::Heatmap>> {
         let (_, cache) =
             self.heatmaps.iter().find(|(of, _)| *of == metric).ok_or_else(not_ready)?;
-        cache.get().await.as_deref().cloned().ok_or_else(not_ready)
+        let Aged { value, age_ms } = cache.get().await.ok_or_else(not_ready)?;
+
+        let idle_ms =
+            value.times_ms.last().map(|at_ms| self.clock.wall_ms().saturating_sub(*at_ms));
+        let gap = idle_ms.filter(|idle_ms| *idle_ms > COLUMN_AGE_MAX_MS + age_ms).map(|idle_ms| {
+            let message = format!("no traffic has been recorded for {}", idle_ms.duration());
+            problem(message, "check that the scheduler has a leader with `http.dashboard = true`")
+        });
+        Ok(Reading { value: Arc::unwrap_or_clone(value), age_ms, gaps: Vec::from_iter(gap) })
     }
 
-    async fn transactions(&self) -> model::Result<model::Transactions> {
-        self.transactions.get().await.as_deref().cloned().ok_or_else(not_ready)
+    async fn transactions(&self) -> model::Result<Reading<model::Transactions>> {
+        read(&self.transactions).await
     }
 
-    async fn top(&self) -> model::Result<model::Tables> {
-        self.top.get().await.as_deref().cloned().ok_or_else(not_ready)
+    async fn top(&self) -> model::Result<Reading<Vec<model::Table>>> {
+        let mut top = read(&self.top).await?;
+        let youngest = self.recorder.records().history.youngest_store();
+        if let Some((store, uptime_ms)) = youngest.filter(|(_, ms)| *ms < PROFILE_MS) {
+            let uptime = uptime_ms.duration();
+            let message = format!("store {store} has run for only {uptime} of the last minute");
+            top.gaps.push(Problem::new(message));
+        }
+        Ok(top)
     }
 
-    async fn space(&self, prefix: &str, keyspace: &str) -> model::Result<model::Tables> {
+    async fn space(
+        &self,
+        prefix: &str,
+        keyspace: &str,
+        visit: Visit,
+    ) -> model::Result<model::Space> {
         let keyspace = match keyspace.trim() {
             "" => None,
             name => self.layouts(name)?[0].keyspace(),
         };
         let monitor = self.nodes.monitor(PAGE_TIMEOUT).ok_or_else(not_ready)?;
-        self.scans.get(monitor, keyspace, prefix).await
+        let now_ms = self.clock.wall_ms();
+        self.scans.get(monitor, SpaceRequest { keyspace, prefix, visit, now_ms }).await
     }
 
     async fn operators(&self) -> model::Result<Vec<model::Operator>> {
-        self.view().await?.operators.clone()
+        self.view().await?.value.operators.clone()
     }
 
-    async fn events(&self) -> Vec<model::Event> {
-        self.recorder.records().timeline.newest_first().into_iter().map(event).collect()
+    async fn events(&self) -> model::Events {
+        let timeline = &self.recorder.records().timeline;
+        let oldest = timeline.oldest_of_full_topics().map(event);
+        model::Events {
+            events: timeline.newest_first().into_iter().map(event).collect(),
+            cut_topics: oldest.map(|event| (event.topic, event.at_ms)).collect(),
+        }
     }
 
     async fn settings(&self) -> Vec<model::Setting> {
@@ -191,7 +248,7 @@ fn layouts(scheduler: &Scheduler, keyspace: &str) -> model::Result<Vec<KeyLayout
             };
             let found = found.map_err(|_| {
                 let remedy = "enter the name or ID of a keyspace, or nothing for DEFAULT";
-                problem(format!("no keyspace is named {keyspace}"), remedy)
+                problem(format!("no keyspace is named {}", literal(keyspace)), remedy)
             })?;
 
             let layout = |mode| KeyLayout::in_keyspace(mode, found.value.id);
@@ -301,6 +358,8 @@ pub(crate) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
 }
 
 pub(crate) fn sample(sample: &TrafficSample) -> model::Sample {
+    let stores = sample.nodes.iter().filter(|node| !node.is_scheduler);
+    let missing_stores = stores.clone().filter(|node| node.requests.is_none()).count();
     model::Sample {
         at_ms: sample.at_ms,
         reads: sample.reads,
@@ -312,11 +371,14 @@ pub(crate) fn sample(sample: &TrafficSample) -> model::Sample {
         region_errors: sample.region_errors,
         other_errors: sample.other_errors,
         regions: sample.regions,
+        sampled_stores: stores.count() - missing_stores,
+        missing_stores,
     }
 }
 
 fn event(event: &ConsoleEvent) -> model::Event {
     model::Event {
+        id: event.id,
         at_ms: event.at_ms,
         topic: match event.topic() {
             console_event::Topic::Operator => Topic::Operator,

@@ -95,18 +95,18 @@ async fn hundred_thousand_regions_on_a_paused_store() {
 
     let read_regions = async || source.regions().await.map(drop);
     eventually("the regions are collected", read_regions, Result::is_ok).await.unwrap();
-    let regions = source.regions().await.unwrap();
+    let regions = source.regions().await.unwrap().value;
     assert!(regions.regions.iter().map(|region| region.id).eq(1..=REGIONS));
     assert_eq!(regions.regions[HOT as usize - 1].written_bytes, 100_000);
     let summary = source.summary().await;
-    assert!(source.view.get().await.unwrap().regions.regions.is_empty(), "only counted");
+    assert!(source.view.get().await.unwrap().value.regions.regions.is_empty(), "only counted");
     assert_eq!(summary.totals.unwrap().unavailable, REGIONS as usize);
     assert!(summary.problems[0].message.starts_with("store 1: unreachable"), "{summary:?}");
     assert!(summary.problems.iter().all(|problem| problem.remedy.is_some()), "{summary:?}");
 
     let heatmap = eventually(
         "the heatmap has a column",
-        async || source.heatmap(Metric::WrittenBytes).await,
+        async || source.heatmap(Metric::WrittenBytes).await.map(|heatmap| heatmap.value),
         |heatmap| heatmap.as_ref().is_ok_and(|heatmap| !heatmap.columns.is_empty()),
     );
     let heatmap = heatmap.await.unwrap();
@@ -178,6 +178,7 @@ async fn shutdown_does_not_wait_for_a_paused_store() {
     };
     let (summary, ()) = tokio::join!(fixture.source.summary(), drain);
     assert!(summary.problems[0].message.contains("has not collected"), "{summary:?}");
+    assert_eq!(summary.age_ms, None);
 }
 
 #[tokio::test]
@@ -195,6 +196,7 @@ async fn typed_keys_are_encoded_for_each_possible_key_mode() {
     for keyspace in ["", "DEFAULT", "0"] {
         assert_eq!(v2.source.encode_key("a", keyspace).await.unwrap(), expected);
     }
+    assert_eq!(v2.source.encode_key("[DEFAULT txn] a", "").await.unwrap(), expected[1..]);
     assert!(v2.source.encode_key("a", "99999999").await.is_err());
 }
 

@@ -20,10 +20,7 @@ impl Timeline {
     /// Adds an event, unless it is a duplicate. If its topic is full, drops the topic's oldest
     /// event.
     pub(crate) fn insert(&mut self, event: ConsoleEvent) {
-        let capacity = match event.topic() {
-            Topic::Operator | Topic::Region => 1000,
-            Topic::Store | Topic::Scheduler => 500,
-        };
+        let capacity = capacity(event.topic());
         let events = self.topics.entry(event.topic()).or_default();
         events.entry((event.at_ms, event.id)).or_insert_with(|| {
             self.sequence += 1;
@@ -41,6 +38,12 @@ impl Timeline {
         events
     }
 
+    /// Returns the oldest event of each topic that is full. Earlier events may have been dropped.
+    pub(crate) fn oldest_of_full_topics(&self) -> impl Iterator<Item = &ConsoleEvent> {
+        let full = self.topics.iter().filter(|(topic, events)| events.len() == capacity(**topic));
+        full.filter_map(|(_, events)| events.values().next()).map(|(_, event)| event)
+    }
+
     /// Returns up to `limit` events that were inserted after `sequence`, and advances `sequence`.
     pub(crate) fn after(&self, sequence: &mut u64, limit: usize) -> Vec<ConsoleEvent> {
         if self.sequence <= *sequence {
@@ -55,6 +58,13 @@ impl Timeline {
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.topics.values().flat_map(BTreeMap::values)
+    }
+}
+
+fn capacity(topic: Topic) -> usize {
+    match topic {
+        Topic::Operator | Topic::Region => 1000,
+        Topic::Store | Topic::Scheduler => 500,
     }
 }
 
@@ -75,6 +85,7 @@ mod tests {
         }
         let times: Vec<u64> = timeline.newest_first().iter().map(|event| event.at_ms).collect();
         assert!(times.into_iter().eq((4000..5000).rev().chain([1])));
+        assert!(timeline.oldest_of_full_topics().eq([&event(4000, Topic::Region)]));
     }
 
     #[test]

@@ -12,8 +12,12 @@ use crate::collector::{
     view::problem,
 };
 
-/// Asks all stores and the scheduler leader. Returns `None` if the scheduler has failed.
-pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
+/// Asks all stores and the scheduler leader, and returns the result with its gaps. Returns `None` if
+/// the scheduler has failed.
+pub(crate) async fn gather(
+    nodes: &Nodes,
+    now_ms: u64,
+) -> Option<(model::Transactions, Vec<Problem>)> {
     let topology = nodes.topology()?;
     let monitor = nodes.monitor(CALL_TIMEOUT)?;
     let (locks, gc) = tokio::join!(monitor.locks(None, now_ms), nodes.gc_state(&topology, now_ms));
@@ -27,19 +31,19 @@ pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transact
         key: waiter.key.label,
     }));
 
-    let warnings = locks.warnings.into_iter().map(|message| Problem { message, remedy: None });
+    let warnings = locks.warnings.into_iter().map(Problem::new);
     let failures = locks.failures.iter().map(|failure| failure.finding().into());
-    transactions.warnings.extend(warnings.chain(failures));
+    let mut gaps: Vec<Problem> = warnings.chain(failures).collect();
 
     match gc {
         Ok(gc) => add_safe_points(&mut transactions, &gc, now_ms),
         Err(reason) => {
             "The state of garbage collection is unknown.".clone_into(&mut transactions.collector);
             let message = format!("cannot read the safe points: {reason}");
-            transactions.warnings.push(problem(message, "run `tinykv status` to find the cause"));
+            gaps.push(problem(message, "run `tinykv status` to find the cause"));
         }
     }
-    Some(transactions)
+    Some((transactions, gaps))
 }
 
 fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms: u64) {

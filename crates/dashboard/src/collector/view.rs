@@ -7,8 +7,8 @@ use client::{
     FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats, wire,
 };
 use health::{
-    ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, UnreadRoute,
-    certificates::Reports, gc::GcState,
+    ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, Summarizer, UnreadRoute,
+    certificates::Reports, format::escape, gc::GcState,
 };
 use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore};
 use tls::{Kind, Report, Urgency};
@@ -16,10 +16,16 @@ use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, parse::Address};
 
 use crate::collector::{facts::Facts, nodes::Called};
 
+const NO_LEADER: &str = "without a scheduler leader, the regions and their leaders may be \
+                         outdated, and sizes and heartbeats are unknown";
+
 /// The state of the cluster at one time, as the pages show it.
 pub(crate) struct View {
     pub(crate) problems: Vec<Problem>,
     pub(crate) notes: Vec<Problem>,
+    /// The reasons why `nodes` and `regions` are incomplete.
+    pub(crate) gaps: Vec<Problem>,
+    pub(crate) rebalancing: Option<model::Rebalancing>,
     pub(crate) totals: Option<model::Totals>,
     /// The nodes, without the stores' load.
     pub(crate) nodes: model::Nodes,
@@ -42,14 +48,13 @@ impl View {
         let health = Health::of(&snapshot);
 
         let available = snapshot.available_stores();
+        let summarizer = Summarizer::for_snapshot(&snapshot);
         for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
+            region.health = summarizer.health_of(info);
             // Without a scheduler leader, a region's recorded leader may be outdated.
-            region.is_available = if facts.has_leader() {
-                health::is_available(info, &available)
-            } else {
-                health::has_quorum(info, &available)
-            };
-            region.is_available &= !snapshot.faults.blocks(region.id);
+            if !facts.has_leader() {
+                region.health.is_unavailable = !health::has_quorum(info, &available);
+            }
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
@@ -57,7 +62,7 @@ impl View {
 
         let live = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
         let zones =
-            live.clone().filter_map(|(store, _)| Some((store.id.0, snapshot.zone_of(store)?)));
+            live.clone().filter_map(|(store, _)| Some((store.id.0, zone_of(&snapshot, store)?)));
         let zones: BTreeMap<u64, String> = zones.collect();
         let mut stores: Vec<u64> = live.clone().map(|(store, _)| store.id.0).collect();
         stores.sort_by_key(|id| (!zones.contains_key(id), zones.get(id)));
@@ -70,6 +75,8 @@ impl View {
             regions: health.regions.count,
             unavailable: health.regions.unavailable,
             under_replicated: health.regions.under_replicated,
+            unsized_stores: live.clone().filter(|(_, stats)| stats.capacity == 0).count(),
+            level: facts.topology.level.0,
             used_bytes: live.map(|(_, stats)| stats.used).fold(0, u64::saturating_add),
         };
 
@@ -77,9 +84,15 @@ impl View {
         let (problems, notes) = findings(&facts, &snapshot, health);
         let operators = operators(&facts);
         let totals = facts.has_leader().then_some(totals);
-        let format_key = Box::new(move |key: &[u8]| facts.keys.boundary(key));
-        let regions = Arc::new(model::Regions { regions, stores, zones, format_key });
-        View { problems, notes, totals, nodes, regions, operators }
+        let gaps = Vec::from_iter((!facts.has_leader()).then(|| Problem::new(NO_LEADER)));
+        let rebalancing = snapshot.faults.rebalancing;
+
+        let keys = facts.keys.clone();
+        let format_key = Box::new(move |key: &[u8]| keys.boundary(key));
+        let format_whole_key = Box::new(move |key: &[u8]| facts.keys.whole_boundary(key));
+        let regions =
+            Arc::new(model::Regions { regions, stores, zones, format_key, format_whole_key });
+        View { problems, notes, gaps, rebalancing, totals, nodes, regions, operators }
     }
 }
 
@@ -135,7 +148,7 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
         conf_version: info.region.epoch.conf_ver,
         leader: info.leader.map(|store| store.0),
         replicas: info.region.peers.iter().map(replica).collect(),
-        is_available: false,
+        health: model::RegionHealth::default(),
         size_bytes: reported.size_bytes,
         keys: reported.keys,
         read_bytes: reported.read_bytes,
@@ -290,10 +303,7 @@ fn findings(
     };
 
     if !facts.has_leader() {
-        let message = "without a scheduler leader, the regions and their leaders may be outdated, \
-                       and sizes and heartbeats are unknown";
-        let note = Problem { message: message.to_owned(), remedy: None };
-        return (convert(health::node_problems(snapshot)), vec![note]);
+        return (convert(health::node_problems(snapshot)), vec![Problem::new(NO_LEADER)]);
     }
     if facts.topology.regions.is_none() {
         let mut problems = convert(health::node_problems(snapshot));
@@ -315,13 +325,18 @@ fn findings(
 fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::Nodes {
     let stores = snapshot.stores.iter().zip(&health.stores).map(|((info, stats), health)| {
         let version = if info.binary.is_empty() { &info.version } else { &info.binary };
+        let label =
+            |(name, value): (&String, &String)| (escape(name.as_bytes()), escape(value.as_bytes()));
+        let disk = snapshot.faults.disks.get(&info.id.0);
+        let is_slow = snapshot.faults.of(info.id).iter().any(|fault| fault == "disk_slow");
+        let limiting_disk = disk.filter(|disk| is_slow || disk.limits_writes);
         model::Store {
             id: info.id.0,
             address: info.address.clone(),
             state: health.condition.name().to_owned(),
             severity: severity_of(health.condition),
-            labels: info.labels.clone().into_iter().collect(),
-            zone: snapshot.zone_of(info),
+            labels: info.labels.iter().map(label).collect(),
+            zone: zone_of(snapshot, info),
             version: version.clone(),
             replicas: health.replicas,
             leaders: health.leaders,
@@ -330,6 +345,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             capacity_bytes: stats.capacity,
             memory_used_bytes: stats.memory_used,
             memory_total_bytes: stats.memory_total,
+            disk_speed_percent: limiting_disk.map(|disk| disk.disk_speed_percent),
             heartbeat_ms: Some(info.last_heartbeat_ms).filter(|at_ms| *at_ms > 0),
             certificate: certificate(facts.store_security(info.id), facts.now_ms),
             ..model::Store::default()
@@ -350,7 +366,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
         let severity = if is_slow { Severity::Critical } else { severity };
         model::Scheduler {
             id: member.id,
-            name: member.name.clone(),
+            name: escape(member.name.as_bytes()),
             address: member.client_address.clone(),
             state: state.to_owned(),
             severity,
@@ -360,6 +376,10 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
     });
 
     model::Nodes { stores: stores.collect(), schedulers: schedulers.collect() }
+}
+
+fn zone_of(snapshot: &ClusterSnapshot, store: &StoreInfo) -> Option<String> {
+    snapshot.zone_of(store).map(|zone| escape(zone.as_bytes()))
 }
 
 fn severity_of(condition: StoreCondition) -> Severity {

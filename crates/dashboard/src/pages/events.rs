@@ -5,7 +5,7 @@ use axum::response::Response;
 
 use super::{Cluster, Frame, Params, param, render};
 use crate::{
-    model::{Event, Operator, Problem, Topic},
+    model::{Event, Events, Operator, Problem, Topic},
     text::{Integer, Prose},
 };
 
@@ -22,7 +22,16 @@ struct Page {
     problem: Option<Problem>,
     running: usize,
     operators: Vec<Operator>,
-    events: Vec<Event>,
+    list: EventList,
+}
+
+/// Consecutive events, and what is missing around them.
+pub(super) struct EventList {
+    pub(super) events: Vec<Event>,
+    /// The numbers of the events that precede and follow `events`.
+    pub(super) newer: usize,
+    pub(super) older: usize,
+    pub(super) cut_topics: Vec<(Topic, u64)>,
 }
 
 pub(crate) async fn show(source: Cluster, params: Params) -> Response {
@@ -35,8 +44,33 @@ pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     let running = operators.len();
     operators.truncate(if is_shown(Topic::Operator) { OPERATORS_MAX } else { 0 });
 
-    let events = source.events().await.into_iter().filter(|event| is_shown(event.topic));
-    let events = events.take(EVENTS_MAX).collect();
+    let mut events = source.events().await;
+    events.events.retain(|event| is_shown(event.topic));
+    events.cut_topics.retain(|(topic, _)| is_shown(*topic));
+    let list = EventList::new(events, cursor(&params), EVENTS_MAX);
+
     let topic = topic.map_or("", |topic| topic.name());
-    render(&Page { frame, topic, problem, running, operators, events })
+    render(&Page { frame, topic, problem, running, operators, list })
+}
+
+/// Returns the time and the ID of the event after which the list starts. Unlike a page number, an
+/// event keeps its meaning while new events arrive.
+fn cursor(params: &Params) -> Option<(u64, u64)> {
+    let (at_ms, id) = param(params, "before").split_once('-')?;
+    Some((at_ms.parse().ok()?, id.parse().ok()?))
+}
+
+impl EventList {
+    /// Selects up to `limit` of the events that are older than `before`.
+    pub(super) fn new(all: Events, before: Option<(u64, u64)>, limit: usize) -> EventList {
+        let Events { mut events, cut_topics } = all;
+        let is_newer =
+            |event: &Event| before.is_some_and(|before| (event.at_ms, event.id) >= before);
+        let newer = events.partition_point(is_newer);
+        events.drain(..newer);
+
+        let older = events.len().saturating_sub(limit);
+        events.truncate(limit);
+        EventList { events, newer, older, cut_topics }
+    }
 }

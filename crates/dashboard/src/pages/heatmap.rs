@@ -9,7 +9,7 @@ use axum::{Json, response::Response};
 use super::{Cluster, Frame, Params, param, render};
 use crate::{
     model::{Heatmap, Metric},
-    text::Integer,
+    text::{Integer, Prose},
 };
 
 const RANGES_MAX: usize = 10;
@@ -28,7 +28,11 @@ struct Page {
     frame: Frame,
     /// The parameter value of the current metric.
     metric: &'static str,
+    /// The time of the first column.
+    start_ms: Option<u64>,
     ranges: Vec<BusyRange>,
+    /// The number of ranges that have traffic.
+    busy: usize,
 }
 
 /// A row of the heatmap, with its traffic per second.
@@ -43,15 +47,21 @@ struct BusyRange {
 
 pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     let (metric, name) = selected(&params);
-    match Frame::around(&source, "Heatmap", source.heatmap(metric)).await {
-        (frame, Ok(heatmap)) => render(&Page { frame, metric: name, ranges: busiest(&heatmap) }),
+    match Frame::read(&source, "Heatmap", source.heatmap(metric)).await {
+        (frame, Ok(heatmap)) => {
+            let mut ranges = busiest(&heatmap);
+            let busy = ranges.len();
+            ranges.truncate(RANGES_MAX);
+            let start_ms = heatmap.times_ms.first().copied();
+            render(&Page { frame, metric: name, start_ms, ranges, busy })
+        }
         (frame, Err(problem)) => frame.fail(problem),
     }
 }
 
 /// Serves the cells to `assets/heatmap.js`. The page itself reports a failure.
 pub(crate) async fn cells(source: Cluster, params: Params) -> Json<Heatmap> {
-    Json(source.heatmap(selected(&params).0).await.unwrap_or_default())
+    Json(source.heatmap(selected(&params).0).await.unwrap_or_default().value)
 }
 
 fn selected(params: &Params) -> (Metric, &'static str) {
@@ -76,11 +86,15 @@ fn busiest(heatmap: &Heatmap) -> Vec<BusyRange> {
 
     let mut ranges: Vec<BusyRange> = heatmap.starts.iter().enumerate().filter_map(range).collect();
     ranges.sort_by_key(|range| Reverse((range.mean, range.peak)));
-    ranges.truncate(RANGES_MAX);
     ranges
 }
 
 impl Page {
+    /// Returns the time that the heatmap covers, or `None` if it is empty.
+    fn span(&self) -> Option<String> {
+        Some(self.frame.summary.now_ms.saturating_sub(self.start_ms?).duration())
+    }
+
     fn rate(&self, rate: &u64) -> String {
         if self.metric.ends_with("bytes") {
             format!("{}/s", rate.bytes())

@@ -6,7 +6,7 @@ use axum::{Json, response::Response};
 use super::{Cluster, Frame, Params, TimeRange, render};
 use crate::{
     model::{NodeHistory, Nodes, Store},
-    text::{Integer, Measurement},
+    text::{Integer, Measurement, Prose},
 };
 
 #[derive(Template)]
@@ -18,7 +18,7 @@ struct Page {
 }
 
 pub(crate) async fn show(source: Cluster, params: Params) -> Response {
-    match Frame::around(&source, "Nodes", source.nodes()).await {
+    match Frame::read(&source, "Nodes", source.nodes()).await {
         (frame, Ok(nodes)) => render(&Page { frame, range: TimeRange::selected(&params), nodes }),
         (frame, Err(problem)) => frame.fail(problem),
     }

@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::{Json, response::Response};
 
-use super::{Cluster, Frame, Params, TimeRange, render};
+use super::{Cluster, Coverage, Frame, Params, TimeRange, render};
 use crate::{
     model::{Event, Operator, Sample},
     text::{Integer, Measurement, Prose},
@@ -11,8 +11,8 @@ use crate::{
 
 const EVENTS_MAX: usize = 6;
 
-/// The age above which a sample no longer describes the present.
-const SAMPLE_AGE_MAX_MS: u64 = 30_000;
+/// The age above which a sample no longer describes the present. Samples are five seconds apart.
+const SAMPLE_AGE_MAX_MS: u64 = 12_000;
 
 #[derive(Template)]
 #[template(path = "overview.html")]
@@ -24,10 +24,17 @@ struct Page {
 }
 
 pub(crate) async fn show(source: Cluster, params: Params) -> Response {
-    let content = async { (source.history(SAMPLE_AGE_MAX_MS).await, source.events().await) };
-    let (frame, (history, mut events)) = Frame::around(&source, "Overview", content).await;
+    let content = async { (source.history(SAMPLE_AGE_MAX_MS).await, source.events().await.events) };
+    let (mut frame, (history, mut events)) = Frame::around(&source, "Overview", content).await;
     events.truncate(EVENTS_MAX);
+
     let latest = history.last().copied();
+    if latest.is_some_and(|sample| sample.missing_stores > 0)
+        || frame.summary.totals.is_some_and(|totals| totals.unsized_stores > 0)
+    {
+        frame.lower(Coverage::Incomplete);
+    }
+    let latest = latest.filter(|sample| sample.sampled_stores > 0);
     render(&Page { frame, range: TimeRange::selected(&params), latest, events })
 }
 
@@ -44,6 +51,13 @@ impl Page {
 
     fn requests(&self) -> Option<f64> {
         self.latest.map(|sample| sample.reads + sample.writes)
+    }
+
+    /// Says which stores the rates cover, unless they cover all.
+    fn sampled_stores(&self) -> Option<String> {
+        let Sample { sampled_stores, missing_stores, .. } = self.latest?;
+        (missing_stores > 0)
+            .then(|| format!("{sampled_stores} of {} stores", sampled_stores + missing_stores))
     }
 
     /// Returns the higher of the read and the write latency.

@@ -1,22 +1,15 @@
 //! The details of one region.
 
 use askama::Template;
-use axum::{
-    extract::Path,
-    http::{HeaderMap, StatusCode},
-    response::{IntoResponse, Response},
-};
+use axum::{extract::Path, http::HeaderMap, response::Response};
 
-use super::{Cluster, Frame, render};
+use super::{Cluster, Frame, events::EventList, render};
 use crate::{
-    model::{Event, Operator, Problem, Region, Regions},
-    text::{Integer, Prose},
+    model::{Operator, Problem, Region, Regions, Topic},
+    text::{Integer, Prose, literal},
 };
 
 const EVENTS_MAX: usize = 50;
-
-/// The header with which `assets/live.js` marks its requests.
-const REFRESH: &str = "tinykv-refresh";
 
 #[derive(Template)]
 #[template(path = "region.html")]
@@ -28,11 +21,11 @@ struct Page<'a> {
     next: Option<&'a Region>,
     rules: Result<Vec<(String, String)>, Problem>,
     operators: Vec<Operator>,
-    events: Vec<Event>,
+    list: EventList,
 }
 
 pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: HeaderMap) -> Response {
-    let (frame, all) = match Frame::around(&source, "Regions", source.regions()).await {
+    let (frame, all) = match Frame::read(&source, "Regions", source.regions()).await {
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),
     };
@@ -41,13 +34,10 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
     let Some(position) = all.regions.iter().position(|region| Some(region.id) == number) else {
         let message = match number {
             Some(id) => format!("Region {id} does not exist. It may have merged into a neighbour."),
-            None => format!("{id} is not a region ID."),
+            None => format!("{} is not a region ID.", literal(&id)),
         };
         let problem = Problem::with_remedy(message, "search for a key on the Regions page");
-        // A region may merge while its page is open. That is not a failed request.
-        let is_refresh = headers.contains_key(REFRESH);
-        let status = if is_refresh { StatusCode::OK } else { StatusCode::NOT_FOUND };
-        return (status, frame.fail(problem)).into_response();
+        return frame.not_found(problem, &headers);
     };
 
     let region = &all.regions[position];
@@ -55,7 +45,9 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
     let mut operators = source.operators().await.unwrap_or_default();
     operators.retain(|operator| operator.region == region.id);
     let rules = source.rules_at(&region.start).await;
-    let events = source.events().await.into_iter().filter(|event| event.region == Some(region.id));
+    let mut events = source.events().await;
+    events.events.retain(|event| event.region == Some(region.id));
+    events.cut_topics.retain(|(topic, _)| matches!(topic, Topic::Operator | Topic::Region));
     render(&Page {
         frame,
         all: &all,
@@ -64,6 +56,6 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
         next: all.regions.get(position + 1),
         rules,
         operators,
-        events: events.take(EVENTS_MAX).collect(),
+        list: EventList::new(events, None, EVENTS_MAX),
     })
 }

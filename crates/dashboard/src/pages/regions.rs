@@ -22,7 +22,12 @@ const ROWS_PER_PAGE: usize = 50;
 const KEY_CHARS_MAX: usize = 28;
 
 /// The values and the labels of the parameters `show` and `sort`.
-const FILTERS: [(&str, &str); 2] = [("", "Any state"), ("unhealthy", "Unhealthy")];
+const FILTERS: [(&str, &str); 4] = [
+    ("", "Any state"),
+    ("unhealthy", "Unhealthy"),
+    ("under-replicated", "Under-replicated"),
+    ("unavailable", "Unavailable"),
+];
 const ORDERS: [(&str, &str); 3] =
     [("", "Key order"), ("size", "Largest first"), ("traffic", "Busiest first")];
 
@@ -34,6 +39,8 @@ struct Page<'a> {
     query: Selection<'a>,
     /// The reason why the search failed.
     search_problem: Option<Problem>,
+    /// The encodings of the key that was searched for.
+    keys: Vec<Bytes>,
     columns: Vec<Column>,
     /// The number of regions that pass the search and the filters.
     matches: usize,
@@ -54,19 +61,19 @@ struct Selection<'a> {
 }
 
 pub(crate) async fn list(source: Cluster, params: Params) -> Response {
-    let (frame, all) = match Frame::around(&source, "Regions", source.regions()).await {
+    let (frame, all) = match Frame::read(&source, "Regions", source.regions()).await {
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),
     };
 
     let mut query = Selection::parse(&params, all.regions.len());
-    let (found, search_problem) = match query.search {
-        "" => (None, None),
-        search => match source.encode_key(search, query.keyspace).await {
-            Ok(keys) => (Some(find(&all.regions, search, &keys)), None),
-            Err(problem) => (Some(Vec::new()), Some(problem)),
-        },
+    let encoded = match query.search {
+        "" => Ok(Vec::new()),
+        search => source.encode_key(search, query.keyspace).await,
     };
+    let search_problem = encoded.as_ref().err().cloned();
+    let keys = encoded.unwrap_or_default();
+    let found = (!query.search.is_empty()).then(|| find(&all.regions, query.search, &keys));
     let columns = region_map::columns(&all, query.window.clone(), found.as_deref().unwrap_or(&[]));
 
     let mut rows: Vec<&Region> = match &found {
@@ -85,7 +92,7 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
     let rows = rows.into_iter().skip((query.page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
     let rows = rows.collect();
 
-    render(&Page { frame, all: &all, query, search_problem, columns, matches, rows })
+    render(&Page { frame, all: &all, query, search_problem, keys, columns, matches, rows })
 }
 
 /// Returns the positions of the regions that contain one of `keys`, or whose ID is `search`.
@@ -126,8 +133,14 @@ impl<'a> Selection<'a> {
     }
 
     fn admits(&self, region: &Region) -> bool {
-        self.store.is_none_or(|store| region.replicas.iter().any(|replica| replica.store == store))
-            && (self.show != "unhealthy" || !region.is_healthy())
+        let has_state = match self.show {
+            "unhealthy" => !region.is_healthy(),
+            "under-replicated" => region.health.is_under_replicated(),
+            "unavailable" => region.health.is_unavailable,
+            _ => true,
+        };
+        has_state
+            && self.store.is_none_or(|store| region.replicas.iter().any(|it| it.store == store))
     }
 
     fn is_store(&self, store: &u64) -> bool {
@@ -138,6 +151,18 @@ impl<'a> Selection<'a> {
 impl Page<'_> {
     fn is_zoomed(&self) -> bool {
         self.query.window.len() < self.all.regions.len()
+    }
+
+    /// Says why the search has found a region.
+    fn match_of(&self, region: &Region) -> Option<&'static str> {
+        let contains =
+            |key: &Bytes| region.start <= key && (region.end.is_empty() || *key < region.end);
+        match (self.query.search.parse() == Ok(region.id), self.keys.iter().any(contains)) {
+            (true, true) => Some("has this ID and this key"),
+            (true, false) => Some("has this ID"),
+            (false, true) => Some("has this key"),
+            (false, false) => None,
+        }
     }
 
     fn short(&self, key: &str) -> String {

@@ -19,7 +19,7 @@ struct Page {
 }
 
 pub(crate) async fn show(source: Cluster) -> Response {
-    match Frame::around(&source, "Transactions", source.transactions()).await {
+    match Frame::read(&source, "Transactions", source.transactions()).await {
         (frame, Ok(state)) => {
             render(&Page { frame, graph: wait_graph::lay_out(&state.waits), state })
         }

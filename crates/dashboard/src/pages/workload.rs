@@ -1,11 +1,11 @@
 //! The answers about applications: the tables of `tinykv top`, and the space by prefix.
 
 use askama::Template;
-use axum::response::Response;
+use axum::{http::HeaderMap, response::Response};
 
-use super::{Cluster, Frame, Params, param, render};
+use super::{Cluster, Coverage, Frame, Params, param, render, visit};
 use crate::{
-    model::Tables,
+    model::{Space, Table},
     text::{Integer, Prose},
 };
 
@@ -13,26 +13,36 @@ use crate::{
 #[template(path = "workload.html")]
 struct Page<'a> {
     frame: Frame,
-    top: Tables,
+    top: Vec<Table>,
     /// The prefix whose space is measured, and the result so far.
     prefix: &'a str,
     keyspace: &'a str,
-    space: Tables,
+    space: Option<Space>,
 }
 
-pub(crate) async fn show(source: Cluster, params: Params) -> Response {
+pub(crate) async fn show(source: Cluster, params: Params, headers: HeaderMap) -> Response {
     let prefix = param(&params, "prefix");
     let keyspace = param(&params, "keyspace");
     let space = async {
-        match param(&params, "measure") {
-            "" => Tables::default(),
-            _ => source.space(prefix, keyspace).await.unwrap_or_else(Tables::from),
+        if param(&params, "measure").is_empty() {
+            return None;
         }
+        let space = source.space(prefix, keyspace, visit(&headers)).await;
+        Some(space.unwrap_or_else(|gap| Space { gap: Some(gap), ..Space::default() }))
     };
 
     let content = futures_util::future::join(source.top(), space);
-    let (frame, (top, space)) = Frame::around(&source, "Workload", content).await;
-    render(&Page { frame, top: top.unwrap_or_else(Tables::from), prefix, keyspace, space })
+    let (mut frame, (top, space)) = Frame::around(&source, "Workload", content).await;
+    let top = frame.take(top).unwrap_or_else(|problem| {
+        frame.gaps.push(problem);
+        Vec::new()
+    });
+
+    // The scan has its own time and gap, which the page shows beside its result.
+    if let Some(space) = &space {
+        frame.lower(if space.gap.is_some() { Coverage::Incomplete } else { Coverage::PartlyLive });
+    }
+    render(&Page { frame, top, prefix, keyspace, space })
 }
 
 /// Returns the address of the page that measures the space below `prefix`.

@@ -7,11 +7,12 @@ use proto::internal::{EndTransactionRequest, LockHolder, StoreTransactions};
 use serde::{Serialize, Serializer};
 use types::{Bytes, StoreId, TimeStamp};
 
-use super::{Cell, Monitor, StoreFailure, Table, known};
+use super::{Cell, Monitor, RowExtra, StoreFailure, Table, known};
 use crate::{KeyFormat, KeyName, format::age};
 
 const HOLDERS_MAX: usize = 100;
 const WAITERS_MAX: usize = 200;
+const NEXT_KEYS_MAX: usize = 4;
 
 /// The most passes over all locks to end a transaction. A pass can miss a region whose leader moves.
 const PASSES_MAX: usize = 3;
@@ -23,7 +24,7 @@ pub struct Locks {
     pub holders: Vec<Holder>,
     /// The waiters, those of the oldest holder first.
     pub waiters: Vec<Waiter>,
-    /// A message for each store that has too many locks to scan.
+    /// A message for each limit that has cut the lists.
     pub warnings: Vec<String>,
     /// The stores that the report lacks.
     #[serde(skip)]
@@ -45,6 +46,8 @@ pub struct Holder {
     /// The first locked key.
     #[serde(flatten)]
     key: KeyName,
+    /// Some of the other locked keys.
+    next_keys: Vec<KeyName>,
     /// `None` if the caller may not see the key.
     primary: Option<KeyName>,
 }
@@ -163,11 +166,23 @@ impl Locks {
                 holder.locks = holder.locks.saturating_add(found.locks);
                 holder.ttl_ms = holder.ttl_ms.max(found.ttl_ms);
                 holder.has_prewrite |= found.has_prewrite;
+                holder.next_keys.extend(found.next_keys);
+                holder.next_keys.push(found.first_key.clone().max(holder.first_key.clone()));
+                holder.next_keys.sort_unstable();
+                holder.next_keys.truncate(NEXT_KEYS_MAX);
                 holder.first_key = found.first_key.min(holder.first_key.clone());
                 if holder.client.is_empty() {
                     holder.client = found.client;
                 }
             }
+        }
+
+        // The stores have the same limits, so a full list may have been cut there.
+        if holders.len() >= HOLDERS_MAX {
+            merged.warnings.push(format!("only the {HOLDERS_MAX} oldest lock holders are listed"));
+        }
+        if waits.len() >= WAITERS_MAX {
+            merged.warnings.push(format!("only {WAITERS_MAX} waiters are listed and counted"));
         }
 
         for (start_ts, holder) in holders.into_iter().take(HOLDERS_MAX) {
@@ -181,6 +196,7 @@ impl Locks {
                 locks: holder.locks,
                 waiters: waits.range((start_ts, 0)..=(start_ts, u64::MAX)).count() as u64,
                 key: keys.name(&holder.first_key),
+                next_keys: holder.next_keys.iter().map(|key| keys.name(key)).collect(),
                 primary: (!holder.primary.is_empty()).then(|| keys.name(&holder.primary)),
             });
         }
@@ -208,6 +224,11 @@ impl Locks {
                 Cell::Key(it.key.label.clone()),
             ]
         };
+        let extra = |it: &Holder| RowExtra {
+            next_keys: it.next_keys.iter().map(|key| key.label.clone()).collect(),
+            omitted_keys: it.locks.saturating_sub(1 + it.next_keys.len() as u64),
+            command: format!("tinykv locks end {}", it.start_ts),
+        };
         Table {
             id: "locks",
             title: "Oldest locks",
@@ -225,6 +246,8 @@ impl Locks {
             name: 7,
             bar: &[],
             rows: self.holders.iter().map(row).collect(),
+            extras: self.holders.iter().map(extra).collect(),
+            ..Table::default()
         }
     }
 
@@ -246,6 +269,7 @@ impl Locks {
             name: 3,
             bar: &[],
             rows: self.waiters.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 }
@@ -267,6 +291,7 @@ mod tests {
             locks: 2,
             has_prewrite: ttl_ms == 9000,
             client: client.to_owned(),
+            next_keys: Vec::new(),
         };
         let list = |store, holders, is_complete| {
             (StoreId(store), StoreTransactions { holders, is_complete, ..Default::default() })
@@ -289,5 +314,7 @@ mod tests {
             ]
         );
         assert_eq!(merged.warnings.len(), 1);
+        let extra = &merged.holder_table().extras[1];
+        assert_eq!((extra.next_keys.concat().as_str(), extra.omitted_keys), ("[DEFAULT txn] z", 2));
     }
 }

@@ -206,6 +206,7 @@ impl SpaceReport {
             name: 5,
             bar: &[0],
             rows,
+            ..Table::default()
         }
     }
 }

@@ -28,6 +28,8 @@ struct BusyKey {
     key: KeyName,
     reads: u64,
     writes: u64,
+    /// The connection that uses the key most.
+    client: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -45,11 +47,15 @@ struct CostlyRead {
     reads: u64,
     read_bytes: u64,
     process_us: u64,
+    /// The connection whose reads cost most.
+    client: Option<String>,
 }
 
 /// The connections of one host that have the same keyspace and resource group.
 #[derive(Clone, Debug, Serialize)]
 struct ClientLoad {
+    /// The host, with the keyspace and the resource group.
+    host: String,
     /// The heaviest connection.
     client: String,
     connections: u64,
@@ -85,7 +91,8 @@ impl Monitor {
         let mut top = Top { failures, ..Top::default() };
 
         for (key, Load { reads, writes, .. }) in merge(&profiles, |it| &it.busy_keys, limit) {
-            top.busy_keys.push(BusyKey { key: self.keys.name(&key), reads, writes });
+            let client = heaviest_client(&profiles, |it| &it.busy_keys, &key);
+            top.busy_keys.push(BusyKey { key: self.keys.name(&key), reads, writes, client });
         }
         for (key, load) in merge(&profiles, |it| &it.contended_keys, limit) {
             let Load { conflicts, lock_waits, .. } = load;
@@ -97,8 +104,9 @@ impl Monitor {
         }
         for (key, load) in merge(&profiles, |it| &it.costly_reads, limit) {
             let Load { reads, read_bytes, process_us, .. } = load;
+            let client = heaviest_client(&profiles, |it| &it.costly_reads, &key);
             let key = self.keys.name(&key);
-            top.costly_reads.push(CostlyRead { key, reads, read_bytes, process_us });
+            top.costly_reads.push(CostlyRead { key, reads, read_bytes, process_us, client });
         }
         top.clients = group_connections(merge(&profiles, |it| &it.clients, usize::MAX));
         top.clients.truncate(limit);
@@ -128,6 +136,12 @@ fn without_port(client: &str) -> (&str, &str) {
     (address.rsplit_once(':').map_or(address, |(host, _)| host), tenant)
 }
 
+/// Describes the host of a connection, such as `10.0.0.1 in keyspace 7`.
+fn host_of(client: &str) -> String {
+    let (host, tenant) = without_port(client);
+    format!("{host} {tenant}").trim_end().to_owned()
+}
+
 /// Sums the connections of each client. The input and the result are ordered heaviest first.
 fn group_connections(connections: Vec<(Bytes, Load)>) -> Vec<ClientLoad> {
     let connections = Vec::from_iter(connections.iter().map(|(name, load)| (escape(name), *load)));
@@ -142,6 +156,7 @@ fn group_connections(connections: Vec<(Bytes, Load)>) -> Vec<ClientLoad> {
     let mut groups = Vec::from_iter(groups.into_values());
     groups.sort_by_key(|(_, _, load)| Reverse(load.weight()));
     let describe = |(client, connections, load): (&String, u64, Load)| ClientLoad {
+        host: host_of(client),
         client: client.clone(),
         connections,
         reads: load.reads,
@@ -182,7 +197,7 @@ fn merge(
     limit: usize,
 ) -> Vec<(Bytes, Load)> {
     let mut totals = BTreeMap::<Bytes, Load>::new();
-    for NamedLoad { name, load } in profiles.iter().flat_map(|(_, profile)| list(profile)) {
+    for NamedLoad { name, load, .. } in profiles.iter().flat_map(|(_, profile)| list(profile)) {
         *totals.entry(name.clone()).or_default() += load.unwrap_or_default();
     }
 
@@ -190,6 +205,16 @@ fn merge(
     totals.sort_by_key(|(_, load)| Reverse(load.weight()));
     totals.truncate(limit);
     totals
+}
+
+/// Returns the heaviest client of `key` on the store that has most of the key's load.
+fn heaviest_client(
+    profiles: &[(StoreId, StoreProfile)],
+    list: fn(&StoreProfile) -> &Vec<NamedLoad>,
+    key: &Bytes,
+) -> Option<String> {
+    let entries = profiles.iter().flat_map(|(_, it)| list(it)).filter(|it| it.name == key);
+    known(entries.max_by_key(|it| it.load.unwrap_or_default().weight())?.client.clone())
 }
 
 impl Top {
@@ -206,16 +231,22 @@ impl Top {
 
     fn busy_keys(&self) -> Table {
         let row = |it: &BusyKey| {
-            vec![Cell::Count(it.reads), Cell::Count(it.writes), Cell::Key(it.key.label.clone())]
+            vec![
+                Cell::Count(it.reads),
+                Cell::Count(it.writes),
+                Cell::Key(it.key.label.clone()),
+                Cell::client(it.client.as_deref()),
+            ]
         };
         Table {
             id: "busy-keys",
             title: "Busiest keys of the last minute",
             if_empty: "No key was read or written.",
-            columns: &["Reads", "Writes", "Key"],
+            columns: &["Reads", "Writes", "Key", "Heaviest client"],
             name: 2,
             bar: &[0, 1],
             rows: self.busy_keys.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 
@@ -232,6 +263,7 @@ impl Top {
             name: 2,
             bar: &[0, 1],
             rows: self.contended_keys.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 
@@ -242,16 +274,18 @@ impl Top {
                 Cell::Bytes(it.read_bytes),
                 Cell::Micros(it.process_us),
                 Cell::Key(it.key.label.clone()),
+                Cell::client(it.client.as_deref()),
             ]
         };
         Table {
             id: "costly-reads",
             title: "Costliest reads of the last minute",
             if_empty: "No key was read.",
-            columns: &["Reads", "Returned", "Processing", "Key or prefix"],
+            columns: &["Reads", "Returned", "Processing", "Key or prefix", "Heaviest client"],
             name: 3,
             bar: &[],
             rows: self.costly_reads.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 
@@ -267,6 +301,7 @@ impl Top {
                 Cell::Text(it.client.clone()),
                 Cell::Bytes(it.read_bytes),
                 Cell::Count(it.connections),
+                Cell::Text(it.host.clone()),
             ]
         };
         Table {
@@ -280,13 +315,15 @@ impl Top {
                 "Processing",
                 "Conflicts",
                 "Lock waits",
-                "Client",
+                "Heaviest connection",
                 "Returned",
                 "Connections",
+                "Host",
             ],
-            name: 6,
+            name: 9,
             bar: &[0, 1],
             rows: self.clients.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 
@@ -320,6 +357,7 @@ impl Top {
             name: 6,
             bar: &[],
             rows: self.slow_requests.iter().map(row).collect(),
+            ..Table::default()
         }
     }
 }
@@ -339,5 +377,7 @@ mod tests {
             Vec::from_iter(groups.iter().map(|it| (&it.client[..], it.connections, it.reads))),
             [("10.0.0.1:1", 2, 7), ("[::1]:1", 1, 5), ("10.0.0.1:3 in keyspace 7", 1, 2)]
         );
+        let hosts = groups.iter().map(|it| &it.host);
+        assert!(hosts.eq(["10.0.0.1", "[::1]", "10.0.0.1 in keyspace 7"]));
     }
 }

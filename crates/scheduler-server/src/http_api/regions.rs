@@ -207,6 +207,8 @@ pub(super) fn region_json((info, traffic): &Listed) -> Value {
         "write_rate": rate(traffic.write),
         // The size is in MiB, rounded up so that a non-empty region never reports 0.
         "approximate_size": info.approximate_size.div_ceil(1 << 20),
+        // PD has no such field. As in heartbeats, 0 means unknown and 1 means empty.
+        "approximate_bytes": info.approximate_size,
         "approximate_keys": info.approximate_keys,
     })
 }

@@ -19,6 +19,9 @@ use types::{RegionId, StoreId};
 /// Interval between polls of the store states.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// A longer time between two polls means that this process has not run.
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+
 /// A store's liveness, based on its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
@@ -52,6 +55,31 @@ pub enum StoreEvent {
     FaultEnded(Fault),
 }
 
+/// Detects that this process has not run, for example because its virtual machine was suspended.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pauses {
+    polled_at: Option<Duration>,
+    resumed_at: Option<Duration>,
+}
+
+impl Pauses {
+    /// Returns the length of the pause since the previous call, if there was one. Call this method
+    /// every second.
+    pub fn poll(&mut self, now: Duration) -> Option<Duration> {
+        let gap = now.saturating_sub(self.polled_at.replace(now)?);
+        if gap < PAUSE_MIN {
+            return None;
+        }
+        self.resumed_at = Some(now);
+        Some(gap)
+    }
+
+    /// Returns whether a pause has ended less than `time` before `now`.
+    fn has_ended_within(&self, time: Duration, now: Duration) -> bool {
+        self.resumed_at.is_some_and(|resumed_at| now < resumed_at + time)
+    }
+}
+
 /// Detects store state changes by comparing each poll with the previous poll.
 #[derive(Debug, Default)]
 pub struct StoreWatcher {
@@ -71,8 +99,11 @@ impl StoreWatcher {
         &mut self,
         stores: &[StoreInfo],
         config: &ScheduleConfig,
+        pauses: Pauses,
         now: Duration,
     ) -> Vec<(StoreId, StoreEvent)> {
+        // Heartbeats that this process has slept through say nothing about the stores.
+        let is_catching_up = pauses.has_ended_within(config.store_disconnect_time, now);
         let is_first = self.started_at.is_none();
         let started_at = *self.started_at.get_or_insert(now);
 
@@ -82,7 +113,10 @@ impl StoreWatcher {
 
             let id = info.store.id;
             let state = info.store.state;
-            let liveness = store_liveness(info, config, started_at, now);
+            let mut liveness = store_liveness(info, config, started_at, now);
+            if is_catching_up && liveness != Liveness::Connected {
+                liveness = self.stores.get(&id).map_or(Liveness::Connected, |(_, old)| *old);
+            }
             let before = self.stores.insert(id, (state, liveness));
             let Some((old_state, old_liveness)) = before else {
                 if !is_first && state != StoreState::Tombstone {
@@ -151,6 +185,7 @@ pub(crate) fn store_liveness(
 /// Logs store state changes until the process starts shutting down.
 pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
     let mut watcher = StoreWatcher::default();
+    let mut pauses = Pauses::default();
     // The first poll only records a baseline and logs nothing. It runs immediately, so that stores
     // that start together with the scheduler register after the baseline and are logged as joining.
     let mut ticks = tokio::time::interval(INTERVAL);
@@ -172,9 +207,17 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
             let value = (stores, scheduler.regions_without_intact_replica(), config, now.monotonic);
             Ok(Response { value, after: LogPosition::default() })
         });
+        let polled = polled.await;
+        if let Some(pause) = pauses.poll(process.clock.monotonic()) {
+            tracing::warn!(
+                seconds = pause.as_secs(),
+                "scheduler was paused or starved of CPU time"
+            );
+        }
+
         // The call fails if this member is not the active leader. Skip this poll in that case. If
         // the scheduler itself has failed, the `stop_on_failure` task reports the error.
-        let Ok((stores, corrupt, config, now)) = polled.await else { continue };
+        let Ok((stores, corrupt, config, now)) = polled else { continue };
 
         for region in watcher.poll_corrupt_regions(corrupt) {
             tracing::error!(
@@ -182,7 +225,7 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
                 "region has no intact replica; keep all data directories"
             );
         }
-        for (id, event) in watcher.poll(&stores, &config, now) {
+        for (id, event) in watcher.poll(&stores, &config, pauses, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
                 log(info, event);
             }
@@ -245,7 +288,12 @@ mod tests {
         let mut watcher = StoreWatcher::default();
         let mut poll = |faults: &[Fault]| {
             let info = StoreInfo { faults: faults.to_vec(), ..store(1, StoreState::Up, None) };
-            let events = watcher.poll(&[info], &ScheduleConfig::default(), Duration::ZERO);
+            let events = watcher.poll(
+                &[info],
+                &ScheduleConfig::default(),
+                Pauses::default(),
+                Duration::ZERO,
+            );
             events.into_iter().map(|(_, event)| event).collect::<Vec<_>>()
         };
 
@@ -255,12 +303,30 @@ mod tests {
     }
 
     #[test]
+    fn pause_of_the_scheduler_disconnects_only_the_store_that_stays_away() {
+        let mut watcher = StoreWatcher::default();
+        let mut pauses = Pauses::default();
+        let mut reported = Vec::new();
+        for second in [100].into_iter().chain(130..160) {
+            let received = if second <= 131 { 99 } else { second };
+            let stores =
+                [store(1, StoreState::Up, Some(received)), store(2, StoreState::Up, Some(99))];
+            let now = Duration::from_secs(second);
+            assert_eq!(pauses.poll(now), (second == 130).then_some(Duration::from_secs(30)));
+
+            let events = watcher.poll(&stores, &ScheduleConfig::default(), pauses, now);
+            reported.extend(events.into_iter().map(|(id, event)| (second, id.0, event)));
+        }
+        assert_eq!(reported, [(150, 2, StoreEvent::Disconnected)]);
+    }
+
+    #[test]
     fn reports_each_change_once() {
         use StoreState::{Offline, Tombstone, Up};
         let mut watcher = StoreWatcher::default();
         let config = ScheduleConfig::default();
         let mut poll = |now, stores: &[StoreInfo]| {
-            let events = watcher.poll(stores, &config, Duration::from_secs(now));
+            let events = watcher.poll(stores, &config, Pauses::default(), Duration::from_secs(now));
             events.into_iter().map(|(id, event)| (id.0, event)).collect::<Vec<_>>()
         };
 

@@ -64,6 +64,10 @@ struct Tables {
     /// The reads, by [`Call::name`].
     costly_reads: Tally<Bytes>,
     clients: Tally<Client>,
+    /// The clients of `busy_keys` and of `costly_reads`. They have their own tallies, so that a key
+    /// with many light clients still stands out.
+    busy_key_clients: Tally<(Bytes, Client)>,
+    costly_read_clients: Tally<(Bytes, Client)>,
     /// The latest waits, by the start timestamps of the holder and the waiter.
     waits: BTreeMap<(u64, u64), Wait>,
     waits_pruned_at: Duration,
@@ -123,8 +127,11 @@ impl Profile {
 
         let step = keys.len().div_ceil(KEYS_MAX).max(1);
         for key in keys.iter().skip(sample.random as usize % step).step_by(step) {
-            let total = tables.busy_keys.entry(work.arrival, truncate(key));
-            *total += load(credible(weight * step as u64, total));
+            let key = truncate(key);
+            let total = tables.busy_keys.entry(work.arrival, key.clone());
+            let load = load(credible(weight * step as u64, total));
+            *total += load;
+            *tables.busy_key_clients.entry(work.arrival, (key, work.client)) += load;
         }
     }
 
@@ -143,9 +150,12 @@ impl Profile {
         let mut tables = self.tables.lock();
         *tables.clients.entry(now, call.work.client) += cost(weight);
         if let Some(name) = call.name().filter(|_| call.lane != Lane::Write) {
-            let total = tables.costly_reads.entry(now, truncate(name));
+            let name = truncate(name);
+            let total = tables.costly_reads.entry(now, name.clone());
             let reads = credible(weight, total);
-            *total += Load { reads, ..cost(reads) };
+            let load = Load { reads, ..cost(reads) };
+            *total += load;
+            *tables.costly_read_clients.entry(now, (name, call.work.client)) += load;
         }
     }
 
@@ -224,14 +234,26 @@ impl Profile {
         shows_key: impl Fn(&Bytes) -> bool,
         shows_client: impl Fn(&Client) -> bool,
     ) -> StoreProfile {
-        let key = |(name, load)| NamedLoad { name, load: Some(load) };
+        let key = |(name, load)| NamedLoad { name, load: Some(load), client: String::new() };
         let client = |(client, load): (Client, _)| key((client.to_string().into(), load));
+        let with_clients = |keys: &Tally<Bytes>, clients: &Tally<(Bytes, Client)>| {
+            let mut keys: Vec<_> = keys.heaviest(now, &shows_key).map(key).collect();
+            let is_shown = |(_, client): &(Bytes, Client)| shows_client(client);
+            let mut heaviest = BTreeMap::new();
+            for ((name, client), _) in clients.ranked(now, &is_shown) {
+                heaviest.entry(name).or_insert(client);
+            }
+            for key in &mut keys {
+                key.client = heaviest.get(&key.name).map(Client::to_string).unwrap_or_default();
+            }
+            keys
+        };
 
         let tables = self.tables.lock();
         StoreProfile {
-            busy_keys: tables.busy_keys.heaviest(now, &shows_key).map(key).collect(),
+            busy_keys: with_clients(&tables.busy_keys, &tables.busy_key_clients),
             contended_keys: tables.contended_keys.heaviest(now, &shows_key).map(key).collect(),
-            costly_reads: tables.costly_reads.heaviest(now, &shows_key).map(key).collect(),
+            costly_reads: with_clients(&tables.costly_reads, &tables.costly_read_clients),
             clients: tables.clients.heaviest(now, &shows_client).map(client).collect(),
             slow_requests: Vec::new(),
         }

@@ -12,10 +12,10 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use client::{KeyLayout, RegionInfo};
-use health::{ClusterSnapshot, is_available};
+use health::{ClusterSnapshot, KeyFormat, Summarizer, format::region_size};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::{KeyMode, KeyRange, StoreId};
+use types::{Code, KeyMode, KeyRange, StoreId};
 
 use super::{
     CliError, Format, Global,
@@ -36,15 +36,15 @@ use super::{
          regions --check down-peer      list regions with an unresponsive replica\n  \
          tinykv regions --hot                  list the busiest regions with their traffic\n  \
          tinykv regions merge 42 43            merge two adjacent regions\n\n\
-         The STATE column shows whether the region is available for reads and writes. SIZE is an \
-         estimate for one replica, includes old versions, and is rounded up to MiB."
+         The STATE column shows whether the region is available, and whether it is read-only or \
+         under-replicated. SIZE is an estimate for one replica, and includes old versions."
 )]
 pub(super) struct RegionsArgs {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Show only the region that contains this key.
-    #[arg(value_parser = parse_key)]
-    key: Option<Key>,
+    /// Show only the region that contains this key, which may be one that `tinykv top` has printed.
+    #[arg(value_parser = |text: &str| parse_key(text).map(|_| text.to_owned()))]
+    key: Option<String>,
     /// Show only regions with a replica on this store.
     #[arg(long, value_name = "ID")]
     store: Option<u64>,
@@ -84,7 +84,7 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
         if let Some(Action::Merge(merge)) = &args.action {
             match merge.ids() {
                 Some(ids) => return merge::run(global, ids).await,
-                None => args.key = Some(Key(Bytes::from_static(b"merge"))),
+                None => args.key = Some("merge".to_owned()),
             }
         }
 
@@ -99,7 +99,8 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
             Some(condition) => Some(check(global, condition).await?),
         };
         let hot = if args.hot { Some(check(global, "hot-region").await?) } else { None };
-        let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
+        let keys = KeyFormat::fetch(&client).await?;
+        let key = args.key.map(|text| region_key(&text, &keys, layout)).transpose()?;
 
         let mut snapshot = status::snapshot(global, &client).await?;
         let only = |key: Bytes| KeyRange::new(key.clone(), [&key[..], &[0]].concat());
@@ -124,9 +125,19 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
             snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));
         }
         let reasons = matching_ids.filter(|all| all.values().any(|it| it["reason"].is_string()));
-        Ok(show(&snapshot, &sizes, hot.as_ref(), reasons.as_ref(), layout, global.output))
+        Ok(show(&snapshot, &sizes, hot.as_ref(), reasons.as_ref(), &keys, layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Converts a user key in `layout`, or a key with its keyspace or table, to a region boundary.
+fn region_key(text: &str, keys: &KeyFormat, layout: KeyLayout) -> Result<Bytes, CliError> {
+    let invalid = |reason| CliError::new(Code::InvalidRequest, format!("invalid key: {reason}"));
+    if let Some(boundary) = keys.parse_label(text).map_err(invalid)? {
+        return Ok(boundary);
+    }
+    let Key(key) = parse_key(text).map_err(invalid)?;
+    Ok(layout.region_key(&layout.request_key(key)))
 }
 
 /// Returns the estimated sizes of `regions`, which must be in key order. Omits unknown sizes.
@@ -140,6 +151,8 @@ async fn sizes(global: &Global, regions: &[RegionInfo]) -> Result<BTreeMap<u64, 
         id: u64,
         #[serde(rename = "approximate_size")]
         mib: u64,
+        /// A scheduler reports only `mib` until it is upgraded.
+        approximate_bytes: Option<u64>,
     }
 
     let admin = pd::admin(global)?;
@@ -152,7 +165,8 @@ async fn sizes(global: &Global, regions: &[RegionInfo]) -> Result<BTreeMap<u64, 
         let start = pd::path_segment(&region.range.start);
         let path = format!("/pd/api/v1/regions/key?key={start}&limit={REGIONS_PER_PAGE}");
         let page: Page = admin.get(&path).await?;
-        sizes.extend(page.regions.iter().map(|listed| (listed.id, listed.mib << 20)));
+        let size = |listed: &Listed| listed.approximate_bytes.unwrap_or(listed.mib << 20);
+        sizes.extend(page.regions.iter().map(|listed| (listed.id, size(listed))));
     }
     sizes.retain(|_, bytes| *bytes > 0);
     Ok(sizes)
@@ -178,10 +192,29 @@ fn show(
     sizes: &BTreeMap<u64, u64>,
     traffic: Option<&RegionsById>,
     reasons: Option<&RegionsById>,
+    keys: &KeyFormat,
     layout: KeyLayout,
     format: Format,
 ) -> String {
-    let available = snapshot.available_stores();
+    let summarizer = Summarizer::for_snapshot(snapshot);
+    // Scripts match on the two states of plain output.
+    let state = |info: &RegionInfo| {
+        let health = summarizer.health_of(info);
+        match health.problem() {
+            _ if health.is_unavailable => "unavailable".to_owned(),
+            Some(problem) if format == Format::Table => format!("available, {problem}"),
+            _ => "available".to_owned(),
+        }
+    };
+    // A table names the keyspace of a boundary outside the selected one, as the dashboard does.
+    let boundary = |key: &Bytes, unbounded| {
+        let is_foreign = !key.is_empty() && user_key(key, layout).is_none();
+        if is_foreign && format == Format::Table {
+            keys.whole_boundary(key)
+        } else {
+            bound(key, layout, unbounded)
+        }
+    };
     let stores = |info: &RegionInfo| {
         let ids: Vec<String> =
             info.region.peers.iter().map(|peer| peer.store_id.to_string()).collect();
@@ -191,18 +224,18 @@ fn show(
         reasons.map(|all| all[&info.region.id.0]["reason"].as_str().unwrap_or_default())
     };
     let row = |info: &RegionInfo| {
-        let state = if is_available(info, &available) { "available" } else { "unavailable" };
         let mut row = vec![
             info.region.id.to_string(),
-            bound(&info.region.range.start, layout, "-∞"),
-            bound(&info.region.range.end, layout, "∞"),
+            boundary(&info.region.range.start, "-∞"),
+            boundary(&info.region.range.end, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
         ];
         if format == Format::Table {
-            row.push(sizes.get(&info.region.id.0).map_or("-".to_owned(), |it| output::bytes(*it)));
+            let size = sizes.get(&info.region.id.0).copied().and_then(region_size);
+            row.push(size.unwrap_or_else(|| "-".to_owned()));
         }
-        row.push(state.to_owned());
+        row.push(state(info));
         for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
             let [queries, bytes] =
                 ["queries", "bytes"].map(|unit| rate[unit].as_u64().unwrap_or(0));
@@ -255,8 +288,11 @@ fn bound(bound: &Bytes, layout: KeyLayout, unbounded: &str) -> String {
     if bound.is_empty() {
         return unbounded.to_owned();
     }
-    let user = layout.request_bound(bound).and_then(|request| layout.user_key(&request));
-    escape(&user.unwrap_or_else(|| bound.clone()))
+    escape(&user_key(bound, layout).unwrap_or_else(|| bound.clone()))
+}
+
+fn user_key(bound: &Bytes, layout: KeyLayout) -> Option<Bytes> {
+    layout.user_key(&layout.request_bound(bound)?)
 }
 
 /// Formats a region as a single line, with its boundaries decoded to user keys where possible.

@@ -628,6 +628,40 @@ mod tests {
     }
 
     #[test]
+    fn replica_count_above_the_store_count_is_noted() {
+        let notes = |replicas, stores| {
+            let snapshot = make_snapshot((1..=stores).map(|id| store(id, 0)).collect(), &[]);
+            Status::new(&ClusterSnapshot { replicas, ..snapshot }).notes.join("\n")
+        };
+        assert_eq!(
+            notes(5, 4),
+            "`replication.max-replicas` is 5, but the cluster has only 4 stores; add 1 store, or \
+             lower the setting"
+        );
+        assert!(notes(3, 2).contains("only 2 stores") && notes(5, 1).contains("only 1 store"));
+        assert_eq!(notes(3, 1) + &notes(3, 3), "");
+    }
+
+    #[test]
+    fn unfinished_upgrade_is_noted_also_if_all_stores_are_old() {
+        let notes = |cluster, supported| {
+            let mut level = client::StoreLevel::default();
+            level.id = StoreId(1);
+            level.knows = types::FeatureLevel(supported);
+            let mut levels = client::FeatureLevels::default();
+            levels.cluster = types::FeatureLevel(cluster);
+            levels.newest = types::FeatureLevel(9);
+            levels.stores = vec![level];
+
+            let snapshot = make_snapshot(vec![store(1, 0)], &[]);
+            Status::new(&ClusterSnapshot { levels: Some(levels), ..snapshot }).notes.join("\n")
+        };
+        assert!(notes(8, 8).contains("feature level 9 needs a newer version on 1 store (1)"));
+        assert!(notes(8, 9).starts_with("all nodes are upgraded"));
+        assert_eq!(notes(9, 9), "");
+    }
+
+    #[test]
     fn plaintext_ports_are_noted_with_remedy() {
         let regions = [region(1, Some(1), &[])];
         let notes = |ports: &[&str]| {

@@ -25,8 +25,8 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The stores always keep this data, for clients of any kind. Reads and writes are estimated \
-         from samples. A scan counts as a read of its prefix. A client's row sums the connections \
-         of its host, and shows the address of the heaviest one."
+         from samples. A scan counts as a read of its prefix. A key's row names the connection \
+         that uses the key most. A client's row sums the connections of its host."
 )]
 pub(super) struct TopArgs {
     /// Number of rows in each list.

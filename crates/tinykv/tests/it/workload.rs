@@ -54,6 +54,7 @@ async fn top_names_the_hot_and_the_contended_key() {
 
     let top = report(&cluster, "top");
     assert_eq!(top["busy_keys"][0]["key"], hot, "{top}");
+    assert!(top["busy_keys"][0]["client"].as_str().unwrap().contains("127.0.0.1:"), "{top}");
     assert_eq!(column(&top["contended_keys"], "key"), json!(["counter"]));
     assert_eq!(top["contended_keys"][0]["conflicts"], 5);
     assert!(top["clients"][0]["client"].as_str().unwrap().contains("127.0.0.1"), "{top}");
@@ -256,7 +257,8 @@ async fn du_counts_each_key_once_and_separates_old_versions() {
     page_with(&cluster.endpoints()[0], "/workload?measure=yes&prefix=user/", &["user/2/"]).await;
 
     let size = async || report(&cluster, "regions user/")["size_bytes"].as_u64();
-    eventually("the region has a size", size, Option::is_some).await;
+    let size = eventually("the region has a size", size, |size| *size > Some(1)).await;
+    assert!(size < Some(1 << 20), "{size:?} should not be rounded up to a MiB");
 }
 
 #[tokio::test(flavor = "multi_thread")]

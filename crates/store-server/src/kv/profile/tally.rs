@@ -47,6 +47,15 @@ impl<N: Ord + Clone> Tally<N> {
         now: Duration,
         filter: &dyn Fn(&N) -> bool,
     ) -> impl Iterator<Item = (N, Load)> {
+        self.ranked(now, filter).take(REPORTED_MAX)
+    }
+
+    /// Returns all names that pass `filter`, heaviest first.
+    pub(super) fn ranked(
+        &self,
+        now: Duration,
+        filter: &dyn Fn(&N) -> bool,
+    ) -> impl Iterator<Item = (N, Load)> {
         let current = now.as_secs() / INTERVAL_SECONDS;
         let recent =
             self.intervals.iter().filter(|(number, _)| current < number + INTERVALS as u64);
@@ -55,7 +64,7 @@ impl<N: Ord + Clone> Tally<N> {
         for (name, load) in recent.flat_map(|(_, loads)| loads).filter(|(name, _)| filter(name)) {
             *totals.entry(name.clone()).or_default() += *load;
         }
-        heaviest_first(totals).take(REPORTED_MAX)
+        heaviest_first(totals)
     }
 }
 

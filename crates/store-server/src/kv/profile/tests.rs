@@ -57,6 +57,24 @@ fn hot_key_stands_out_among_a_million_others_until_it_expires() {
 }
 
 #[test]
+fn hot_key_names_its_own_client_and_not_a_heavier_one() {
+    let profile = Profile::default();
+    let now = Duration::ZERO;
+    for number in 0..10_000 {
+        let (port, key) =
+            if number % 10 == 0 { (1, "hot".to_owned()) } else { (2, number.to_string()) };
+        let mut call = get(&key, now);
+        call.work = work(port, 0, now);
+        profile.on_request(Sample { weight: 1, random: 0 }, &call, Keys::One(&key.into()));
+    }
+
+    let report = profile.report(now, |_| true, |_| true);
+    assert_eq!(report.clients[0].name, "10.0.0.1:2");
+    assert_eq!(report.busy_keys[0].client, "10.0.0.1:1");
+    assert_eq!(profile.report(now, |_| true, |_| false).busy_keys[0].client, "");
+}
+
+#[test]
 fn short_transactions_displace_neither_an_old_holder_nor_its_waiter() {
     let profile = Profile::default();
     let now = Duration::ZERO;

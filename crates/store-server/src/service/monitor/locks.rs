@@ -37,6 +37,9 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 const HOLDERS_MAX: usize = 100;
 const WAITS_MAX: usize = 200;
 
+/// The number of keys that a response lists after a transaction's first key.
+const NEXT_KEYS_MAX: u64 = 4;
+
 /// Lists the oldest holders, and the transactions that wait for a lock.
 pub(super) async fn list(kv: &KvService, visible: Visible) -> Result<StoreTransactions, Error> {
     // In a raw cluster, the lock column family may hold user data.
@@ -166,6 +169,9 @@ fn add_lock(holders: &mut BTreeMap<u64, LockHolder>, key: &[u8], lock: &Lock) {
         first_key: truncate(key),
         ..LockHolder::default()
     });
+    if (1..=NEXT_KEYS_MAX).contains(&holder.locks) {
+        holder.next_keys.push(truncate(key));
+    }
     holder.locks += 1;
     holder.ttl_ms = holder.ttl_ms.max(lock.ttl);
     holder.has_prewrite |= lock.kind != LockKind::Pessimistic;
