@@ -1,7 +1,7 @@
 //! Columnar storage for decoded values.
 
 use mysql_types::{
-    Decimal, Duration, Fsp, Json, JsonBuf, Rounding, Time, TimeKind, TimeZone, Vector,
+    Decimal, Duration, Fsp, Json, JsonList, Rounding, Time, TimeKind, TimeZone, Vector,
 };
 
 use crate::codec::{DecodeError, datum::Datum, row, value_error};
@@ -84,8 +84,7 @@ pub(crate) enum Values {
     Decimal(Vec<Decimal>),
     Time(Vec<Time>),
     Duration(Vec<Duration>),
-    /// JSON documents, and their total size in bytes.
-    Json(Vec<Option<JsonBuf>>, usize),
+    Json(JsonList),
     /// Valid vectors in their stored form. The placeholder is empty.
     Floats(Blobs),
 }
@@ -99,7 +98,7 @@ impl Column {
             Kind::Decimal => Values::Decimal(Vec::with_capacity(capacity)),
             Kind::Time => Values::Time(Vec::with_capacity(capacity)),
             Kind::Duration => Values::Duration(Vec::with_capacity(capacity)),
-            Kind::Json => Values::Json(Vec::with_capacity(capacity), 0),
+            Kind::Json => Values::Json(JsonList::default()),
             Kind::Vector => Values::Floats(Blobs::default()),
         };
         let field_type = field_type.clone();
@@ -124,7 +123,7 @@ impl Column {
             Values::Decimal(values) => values.len(),
             Values::Time(values) => values.len(),
             Values::Duration(values) => values.len(),
-            Values::Json(values, _) => values.len(),
+            Values::Json(values) => values.len(),
         }
     }
 
@@ -156,7 +155,7 @@ impl Column {
     fn push_other_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         self.push_other(match self.values {
             Values::Duration(_) => Datum::Int(row::int(raw)?),
-            Values::Json(..) => Datum::Json(raw),
+            Values::Json(_) => Datum::Json(raw),
             _ => Datum::Vector(raw),
         })
     }
@@ -194,9 +193,8 @@ impl Column {
             (Values::Duration(values), Datum::Int(nanos)) => {
                 values.push(Duration::from_nanos(nanos, Fsp::new(scale)));
             }
-            (Values::Json(values, bytes), Datum::Json(mut stored)) => {
-                *bytes += stored.len();
-                values.push(Some(Json::decode(&mut stored).map_err(value_error)?.to_buf()));
+            (Values::Json(values), Datum::Json(mut stored)) => {
+                values.push(Json::decode(&mut stored).map_err(value_error)?);
             }
             (Values::Floats(values), Datum::Vector(mut stored)) => {
                 let floats = Vector::decode(&mut stored).map_err(value_error)?;
@@ -227,7 +225,11 @@ impl Column {
             Values::Decimal(values) => values.resize(len, Item::placeholder()),
             Values::Time(values) => values.resize(len, Item::placeholder()),
             Values::Duration(values) => values.resize(len, Item::placeholder()),
-            Values::Json(values, _) => values.resize(len, None),
+            Values::Json(values) => {
+                for _ in values.len()..len {
+                    values.push(Json::NULL);
+                }
+            }
         }
     }
 
@@ -236,7 +238,7 @@ impl Column {
     pub(crate) fn data_len(&self) -> usize {
         match &self.values {
             Values::Bytes(values) | Values::Floats(values) => values.data_len(),
-            Values::Json(_, bytes) => *bytes,
+            Values::Json(values) => values.data_len(),
             _ => 0,
         }
     }
@@ -250,7 +252,7 @@ impl Column {
             Values::Decimal(values) => allocated_bytes(values),
             Values::Time(values) => allocated_bytes(values),
             Values::Duration(values) => allocated_bytes(values),
-            Values::Json(values, bytes) => allocated_bytes(values) + bytes,
+            Values::Json(values) => values.memory(),
         };
         values + self.nulls.capacity()
     }

@@ -19,12 +19,14 @@
 //! [`Json::decode`] validates the whole document, so no later access can fail. Operations that
 //! can inflate a document or run long take a [`JsonBudget`].
 
+mod body;
 mod budget;
 mod build;
 mod combine;
 mod edit;
 mod error;
 mod escape;
+mod list;
 mod order;
 mod parse;
 mod path;
@@ -36,8 +38,10 @@ use std::cmp::Ordering;
 pub use budget::JsonBudget;
 pub use edit::JsonWrite;
 pub use error::JsonError;
+pub use list::JsonList;
 pub use path::JsonPath;
 
+use self::body::Body;
 use crate::{Duration, Error, Fsp, Result, Time, TimeKind};
 
 const OBJECT: u8 = 0x01;
@@ -80,7 +84,7 @@ pub struct Json<'a> {
 #[derive(Clone)]
 pub struct JsonBuf {
     code: u8,
-    body: Box<[u8]>,
+    body: Body,
 }
 
 /// The top level of a JSON value.
@@ -152,16 +156,19 @@ impl<'a> Json<'a> {
     }
 
     /// Copies the value.
+    #[inline]
     pub fn to_buf(self) -> JsonBuf {
         JsonBuf { code: self.code, body: self.body.into() }
     }
 
     /// Returns the length of the stored form.
+    #[inline]
     pub fn size(self) -> usize {
         1 + self.body.len()
     }
 
     /// Returns the top level of the value.
+    #[inline]
     pub fn value(self) -> JsonValue<'a> {
         self.read().expect(VALIDATED)
     }
@@ -204,6 +211,7 @@ impl<'a> Json<'a> {
     }
 
     /// Finds the end of the body at the start of `input`. The result is not yet validated.
+    #[inline(always)]
     fn delimit(code: u8, input: &'a [u8]) -> Result<Self> {
         let len = match code {
             LITERAL => 1,
@@ -217,6 +225,7 @@ impl<'a> Json<'a> {
         Ok(Self { code, body: input.get(..len).ok_or_else(incomplete)? })
     }
 
+    #[inline(always)]
     fn read(self) -> Result<JsonValue<'a>> {
         let body = self.body;
         let word = || read_bytes(body, 0).map(u64::from_le_bytes);
@@ -274,7 +283,11 @@ impl<'a> Json<'a> {
             let value_len = if value.code == LITERAL { 0 } else { value.body.len() };
             space =
                 space.checked_sub(key_len + value_len).ok_or_else(|| corrupt("members overlap"))?;
-            value.validate(depth + 1)?;
+
+            // Any bytes of the right length are a valid integer or string.
+            if !matches!(value.code, INT | UINT | STRING) {
+                value.validate(depth + 1)?;
+            }
         }
         Ok(())
     }
@@ -282,6 +295,7 @@ impl<'a> Json<'a> {
 
 impl JsonBuf {
     /// Borrows the value without validating it again.
+    #[inline]
     pub fn as_json(&self) -> Json<'_> {
         Json { code: self.code, body: &self.body }
     }
@@ -323,6 +337,7 @@ impl<'a> JsonArray<'a> {
     }
 
     /// Reads the header of a container, and checks that its entries are inside `body`.
+    #[inline(always)]
     fn new(body: &'a [u8], key_entry_bytes: usize) -> Result<Self> {
         let len = read_u32(body, 0)?;
         let space = body.len().checked_sub(HEADER_BYTES).ok_or_else(incomplete)?;
@@ -332,6 +347,7 @@ impl<'a> JsonArray<'a> {
         Ok(Self { body, len, entries: HEADER_BYTES + len * key_entry_bytes })
     }
 
+    #[inline(always)]
     fn read(&self, index: usize) -> Result<Json<'a>> {
         let entry = self.entries + index * VALUE_ENTRY_BYTES;
         let code = self.body[entry];
@@ -380,6 +396,7 @@ impl<'a> JsonObject<'a> {
         Err(start)
     }
 
+    #[inline(always)]
     fn read_key(&self, index: usize) -> Result<&'a [u8]> {
         let body = self.values.body;
         let entry = HEADER_BYTES + index * KEY_ENTRY_BYTES;
@@ -390,15 +407,18 @@ impl<'a> JsonObject<'a> {
     }
 }
 
+#[inline(always)]
 fn read_bytes<const N: usize>(input: &[u8], offset: usize) -> Result<[u8; N]> {
     input.get(offset..).and_then(<[u8]>::first_chunk).copied().ok_or_else(incomplete)
 }
 
+#[inline(always)]
 fn read_u32(input: &[u8], offset: usize) -> Result<usize> {
     read_bytes(input, offset).map(|bytes| u32::from_le_bytes(bytes) as usize)
 }
 
 /// Reads a varint length and that many bytes. Returns the bytes and the offset after them.
+#[inline]
 fn read_string(input: &[u8], offset: usize) -> Result<(&[u8], usize)> {
     let mut len = 0;
     // A document is smaller than 4 GiB, so a length takes at most five bytes.

@@ -8,6 +8,7 @@
 //! strings, it sums values of any type, and it accepts any type as a condition.
 
 use std::borrow::Cow;
+use std::fmt::Write;
 
 use mysql_types::{Json, JsonValue, bit_bytes, enum_name, set_name};
 
@@ -127,7 +128,10 @@ pub(super) fn truncated_json(cx: &mut Context<'_>, ty: &str, json: Json<'_>) -> 
 pub(super) fn print_json(cx: &mut Context<'_>, json: Json<'_>) -> Result<Vec<u8>> {
     // The escape of a control character has six bytes.
     cx.reserve(json.size().saturating_mul(6))?;
-    Ok(json.to_string().into_bytes())
+    // Most texts are a little longer than the stored form, and then need only one allocation.
+    let mut text = String::with_capacity(json.size() + 8);
+    write!(text, "{json}").expect("writing to a string cannot fail");
+    Ok(text.into_bytes())
 }
 
 /// Converts a string to a float as TiDB does. A number that is too large saturates.

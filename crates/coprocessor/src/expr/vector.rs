@@ -31,7 +31,7 @@ pub(crate) enum Vector<'a> {
 #[derive(Clone, Debug)]
 pub(crate) enum JsonItem<'a> {
     Borrowed(Json<'a>),
-    Owned(Rc<JsonBuf>),
+    Owned(JsonBuf),
 }
 
 /// A VECTOR value that is borrowed from a column or a plan, or was computed.
@@ -88,11 +88,9 @@ items! {
         Cow::Borrowed(_) => 0,
         Cow::Owned(text) => text.capacity(),
     };
-    JsonItem<'_> = JsonItem::Borrowed(
-        Json::decode(&mut &[4, 0][..]).expect("JSON null must decode")
-    ), |json| match json {
+    JsonItem<'_> = JsonItem::Borrowed(Json::NULL), |json| match json {
         JsonItem::Borrowed(_) => 0,
-        JsonItem::Owned(json) => size_of::<JsonBuf>() + json.as_json().size(),
+        JsonItem::Owned(json) => json.as_json().size(),
     };
     FloatsItem<'_> = FloatsItem::Borrowed(
         mysql_types::Vector::decode(&mut &[0; 4][..]).expect("empty vector must decode")
@@ -103,10 +101,7 @@ items! {
 }
 
 impl JsonItem<'_> {
-    pub(crate) fn owned(json: JsonBuf) -> Self {
-        JsonItem::Owned(Rc::new(json))
-    }
-
+    #[inline]
     pub(crate) fn get(&self) -> Json<'_> {
         match self {
             JsonItem::Borrowed(json) => *json,
@@ -237,9 +232,9 @@ impl<'a> Vector<'a> {
             Values::Bytes(values) => {
                 Vector::Bytes(views(nulls, positions, |at| Some(Cow::Borrowed(values.get(at)))))
             }
-            Values::Json(values, _) => Vector::Json(views(nulls, positions, |at| {
-                Some(JsonItem::Borrowed(values[at].as_ref()?.as_json()))
-            })),
+            Values::Json(values) => {
+                Vector::Json(views(nulls, positions, |at| Some(JsonItem::Borrowed(values.get(at)))))
+            }
             Values::Floats(values) => Vector::Floats(views(nulls, positions, |at| {
                 mysql_types::Vector::decode(&mut values.get(at)).ok().map(FloatsItem::Borrowed)
             })),

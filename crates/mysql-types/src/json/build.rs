@@ -43,7 +43,7 @@ impl JsonBuf {
     }
 
     fn word(code: u8, word: u64) -> Self {
-        Self { code, body: word.to_le_bytes().into() }
+        Self { code, body: word.to_le_bytes()[..].into() }
     }
 
     fn sized(code: u8, mut body: Vec<u8>, bytes: &[u8]) -> Self {
@@ -56,7 +56,7 @@ impl JsonBuf {
 
 impl From<bool> for JsonBuf {
     fn from(value: bool) -> Self {
-        Self { code: LITERAL, body: [if value { 1 } else { 2 }].into() }
+        Self { code: LITERAL, body: [if value { 1 } else { 2 }][..].into() }
     }
 }
 

@@ -50,6 +50,19 @@ impl<'a> Json<'a> {
     ) -> Result<Option<JsonBuf>, B::Error> {
         let is_definite = matches!(paths, [path] if path.borrow().is_definite());
 
+        if is_definite {
+            match self.descend(&paths[0].borrow().legs, budget)? {
+                Step::None => return Ok(None),
+                Step::One(value) => {
+                    budget.reserve(value.size())?;
+                    budget.work(value.size())?;
+                    return Ok(Some(value.to_buf()));
+                }
+                // The quoted key `"*"` acts as a wildcard.
+                Step::Many(..) => {}
+            }
+        }
+
         // The first match stays borrowed, because it is usually the only one.
         let mut first = None;
         let mut builder = Builder::default();
@@ -129,6 +142,23 @@ impl<'a> Json<'a> {
         array.elements().any(|element| self.sql_cmp(&element).is_eq())
     }
 
+    /// Applies `legs`, of which none is `**`, for as long as each selects one value.
+    #[inline]
+    fn descend<B: JsonBudget>(
+        mut self,
+        legs: &[Leg],
+        budget: &mut B,
+    ) -> Result<Step<'a>, B::Error> {
+        for leg in legs {
+            budget.work(work_of(leg))?;
+            match step(self, leg) {
+                Step::One(member) => self = member,
+                other => return Ok(other),
+            }
+        }
+        Ok(Step::One(self))
+    }
+
     /// Returns the first value that `legs` select.
     pub(super) fn find<B: JsonBudget>(
         self,
@@ -183,7 +213,7 @@ impl<'a, 'p> Search<'a, 'p> {
         budget: &mut B,
     ) -> Result<Option<Json<'a>>, B::Error> {
         for (index, leg) in self.legs.iter().enumerate().skip(start) {
-            budget.work(VISIT_UNITS + if let Leg::Member(key) = leg { key.len() } else { 0 })?;
+            budget.work(work_of(leg))?;
 
             // `**` matches the value itself now, and queues its members for the same leg.
             if *leg == Leg::Descendants {
@@ -229,6 +259,12 @@ impl<'a, 'p> Search<'a, 'p> {
         4 * self.visited.len() * size_of::<(usize, usize)>()
             + self.stack.capacity() * size_of::<Siblings<'_>>()
     }
+}
+
+/// Returns the work of applying `leg` to one value.
+#[inline]
+fn work_of(leg: &Leg) -> usize {
+    VISIT_UNITS + if let Leg::Member(key) = leg { key.len() } else { 0 }
 }
 
 fn step<'a>(value: Json<'a>, leg: &Leg) -> Step<'a> {

@@ -74,7 +74,14 @@ fn write_double(value: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 fn write_string(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     f.write_char('"')?;
     for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
+        // 0xe2 is the first byte of both line separators.
+        let may_need_escape = |byte: u8| matches!(byte, b'"' | b'\\' | ..b' ' | 0xe2);
+        let text = chunk.valid();
+        let (plain, rest) =
+            text.split_at(text.bytes().position(may_need_escape).unwrap_or(text.len()));
+        f.write_str(plain)?;
+
+        for character in rest.chars() {
             match character {
                 '"' | '\\' => write!(f, "\\{character}"),
                 '\u{8}' => f.write_str("\\b"),

@@ -59,9 +59,11 @@ fn extract(
     document: Json<'_>,
     texts: Rest<'_, &[u8]>,
 ) -> Result<Option<JsonBuf>> {
-    let Some(paths) = Paths::new(site)?.parse_all(cx, (1..).zip(texts.iter()))? else {
-        return Ok(None);
-    };
+    let mut paths = Paths::new(site)?;
+    if let (1, Some(text)) = (texts.len(), texts.get(0)) {
+        return document.extract(&[paths.parse(cx, 1, text)?], cx);
+    }
+    let Some(paths) = paths.parse_all(cx, (1..).zip(texts.iter()))? else { return Ok(None) };
     document.extract(&paths, cx)
 }
 

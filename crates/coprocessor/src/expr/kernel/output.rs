@@ -55,8 +55,8 @@ outputs! {
     &[u8], Bytes, Bytes(Cow<'static, [u8]>), |text| text.to_vec().into();
     &str, Bytes, Bytes(Cow<'static, [u8]>), |text| text.as_bytes().to_vec().into();
     Cow<'_, [u8]>, Bytes, Bytes(Cow<'static, [u8]>), |text| text.into_owned().into();
-    JsonBuf, Json, Json(JsonItem<'static>), JsonItem::owned;
-    Json<'_>, Json, Json(JsonItem<'static>), |json| JsonItem::owned(json.to_buf());
+    JsonBuf, Json, Json(JsonItem<'static>), JsonItem::Owned;
+    Json<'_>, Json, Json(JsonItem<'static>), |json| JsonItem::Owned(json.to_buf());
     Vec<f32>, Vector, Floats(FloatsItem<'static>), |floats| FloatsItem::owned(floats.into_iter());
     Floats<'_>, Vector, Floats(FloatsItem<'static>), |floats| FloatsItem::owned(floats.iter());
 }

@@ -1,6 +1,6 @@
 //! The laws and the cost of searches, edits and merges. The coprocessor's golden file has examples.
 
-use mysql_types::{Json, JsonBudget, JsonBuf, JsonError, JsonPath, JsonWrite};
+use mysql_types::{Json, JsonBudget, JsonBuf, JsonError, JsonPath, JsonValue, JsonWrite};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -170,6 +170,25 @@ fn results_have_a_bounded_depth() {
 
 proptest! {
     #![proptest_config(seeded(500))]
+
+    #[test]
+    fn definite_path_selects_what_a_search_finds(
+        document in documents(),
+        path in paths(&[".a", ".b", ".\"*\"", "[0]", "[1]", "[last]"]),
+    ) {
+        // Several paths always take the search, and return an array of their matches.
+        let limits = &mut Limits::none();
+        let document = json(&document);
+        let missing = self::path("$.missing");
+        let matches = document.extract(&[&path, &missing], limits).unwrap();
+        let expected = matches.map(|matches| match matches.as_json().value() {
+            JsonValue::Array(only) if only.len() == 1 => only.get(0).unwrap().to_buf(),
+            _ => matches.clone(),
+        });
+
+        let found = document.extract(&[&path], limits).unwrap();
+        prop_assert_eq!(found.as_ref().map(checked), expected.as_ref().map(checked));
+    }
 
     #[test]
     fn set_either_inserts_or_replaces(
