@@ -164,9 +164,21 @@ fn scan<S: Statistics>(
     for range in ranges {
         source.seek(range, Direction::Forward, !S::READS_VALUES)?;
         while let Some((key, value)) = source.next()? {
-            statistics.insert(key, value, cx)?;
-            let bytes = key.len() + value.len();
-            charge(&statistics, cx, bytes.saturating_add(statistics.counters()))?;
+            let mut insert = |key: &[u8], value: &[u8]| {
+                statistics.insert(key, value, cx)?;
+                let bytes = key.len() + value.len();
+                charge(&statistics, cx, bytes.saturating_add(statistics.counters()))
+            };
+            insert(key, value)?;
+
+            let mut inserted = Ok(());
+            source.visit(true, &mut |key, value| {
+                if inserted.is_ok() {
+                    inserted = insert(key, value);
+                }
+                inserted.is_ok()
+            })?;
+            inserted?;
         }
         charge(&statistics, cx, 0)?;
     }

@@ -102,6 +102,13 @@ impl Collation {
         }
     }
 
+    /// Returns true if the collation is bytewise, and `text` equals its sort key.
+    #[inline]
+    pub fn is_own_sort_key(self, text: &[u8]) -> bool {
+        matches!(self, Collation::Binary | Collation::PaddedBinary | Collation::Utf8Binary)
+            && self.trim(text).len() == text.len()
+    }
+
     /// Appends the sort key of `text` to `key`. The key is at most six times as long as the text.
     pub fn write_sort_key(self, text: &[u8], key: &mut Vec<u8>) {
         let text = self.trim(text);

@@ -10,15 +10,42 @@ pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
     let mut h2 = 0;
     let (blocks, rest) = bytes.as_chunks::<16>();
     for block in blocks {
-        let (k1, k2) = mix_block(block);
+        let (k1, k2) = mix_block(u128::from_le_bytes(*block));
         h1 = (h1 ^ k1).rotate_left(27).wrapping_add(h2).wrapping_mul(5).wrapping_add(0x52dc_e729);
         h2 = (h2 ^ k2).rotate_left(31).wrapping_add(h1).wrapping_mul(5).wrapping_add(0x3849_5ab5);
     }
-    // Zero-padding the tail block does not affect the hash, because zeros mix to zero.
-    let mut last = [0; 16];
-    last[..rest.len()].copy_from_slice(rest);
-    let (k1, k2) = mix_block(&last);
-    let len = bytes.len() as u64;
+    finish(h1, h2, load(rest), bytes.len())
+}
+
+/// Returns the hash of `header` followed by `bytes`, if they are shorter than a block together.
+/// This avoids a copy, whose narrow stores would stall the wide loads of [`hash`].
+#[inline]
+pub(super) fn hash_short(header: [u8; 2], bytes: &[u8]) -> Option<(u64, u64)> {
+    let len = header.len() + bytes.len();
+    (len < 16)
+        .then(|| finish(0, 0, u128::from(u16::from_le_bytes(header)) | load(bytes) << 16, len))
+}
+
+/// Reads fewer than 16 bytes as a little-endian number, with loads that may overlap.
+#[inline]
+fn load(bytes: &[u8]) -> u128 {
+    let len = bytes.len();
+    if let (Some(low), Some(high)) = (bytes.first_chunk(), bytes.last_chunk()) {
+        u128::from(u64::from_le_bytes(*low))
+            | u128::from(u64::from_le_bytes(*high)) << (8 * (len - 8))
+    } else if let (Some(low), Some(high)) = (bytes.first_chunk(), bytes.last_chunk()) {
+        let high = u64::from(u32::from_le_bytes(*high)) << (8 * (len - 4));
+        (u64::from(u32::from_le_bytes(*low)) | high).into()
+    } else {
+        bytes.iter().rfold(0, |number, byte| number << 8 | u32::from(*byte)).into()
+    }
+}
+
+/// Mixes in the last, partial block of an input of `len` bytes. Its padding mixes to zero.
+#[inline]
+fn finish(mut h1: u64, mut h2: u64, last: u128, len: usize) -> (u64, u64) {
+    let (k1, k2) = mix_block(last);
+    let len = len as u64;
     h1 ^= k1 ^ len;
     h2 ^= k2 ^ len;
 
@@ -30,10 +57,9 @@ pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
     (h1, h2.wrapping_add(h1))
 }
 
-fn mix_block(block: &[u8; 16]) -> (u64, u64) {
-    let both = u128::from_le_bytes(*block);
-    let k1 = both as u64;
-    let k2 = (both >> 64) as u64;
+fn mix_block(block: u128) -> (u64, u64) {
+    let k1 = block as u64;
+    let k2 = (block >> 64) as u64;
     let k1 = k1.wrapping_mul(C1).rotate_left(31).wrapping_mul(C2);
     let k2 = k2.wrapping_mul(C2).rotate_left(33).wrapping_mul(C1);
     (k1, k2)
@@ -47,7 +73,17 @@ fn fmix64(mut half: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::hash;
+    use super::*;
+
+    #[test]
+    fn partial_block_is_read_at_every_length() {
+        let bytes: Vec<u8> = (0..16_u8).map(|at| 255 - 7 * at).collect();
+        for len in 0..16 {
+            let mut padded = [0; 16];
+            padded[..len].copy_from_slice(&bytes[..len]);
+            assert_eq!(load(&bytes[..len]), u128::from_le_bytes(padded), "length {len}");
+        }
+    }
 
     #[test]
     fn hashes_match_tinysql() {

@@ -97,17 +97,24 @@ impl Records {
             let position = start..start + cell.len();
 
             let key_start = self.sort_keys.len();
-            match (equality, Datum::read(&mut cell).map_err(corrupt(key))?) {
-                (Equality::Collated(collation), Datum::Bytes(text)) => {
-                    self.sort_key.clear();
-                    collation.write_sort_key(&text, &mut self.sort_key);
-                    cx.grow(self.sort_key.len())?;
-                    datum::write_bytes(&mut self.sort_keys, &self.sort_key);
+            match equality {
+                Equality::Bytewise => {}
+                Equality::Collated(collation) => {
+                    let is_compact = datum::is_compact_bytes(cell);
+                    if let Datum::Bytes(text) = Datum::read(&mut cell).map_err(corrupt(key))?
+                        && !(is_compact && collation.is_own_sort_key(&text))
+                    {
+                        self.sort_key.clear();
+                        collation.write_sort_key(&text, &mut self.sort_key);
+                        cx.grow(self.sort_key.len())?;
+                        datum::write_bytes(&mut self.sort_keys, &self.sort_key);
+                    }
                 }
-                (Equality::Year, Datum::Uint(year)) => {
-                    datum::write_int(&mut self.sort_keys, year as i64);
+                Equality::Year => {
+                    if let Datum::Uint(year) = Datum::read(&mut cell).map_err(corrupt(key))? {
+                        datum::write_int(&mut self.sort_keys, year as i64);
+                    }
                 }
-                _ => {}
             }
 
             let collated = Some(key_start..self.sort_keys.len()).filter(|key| !key.is_empty());

@@ -21,7 +21,7 @@ pub(super) struct FullSampling {
     rows: i64,
     sample: RowSample,
     columns: Vec<Totals>,
-    /// The column offsets and totals of each group.
+    /// The column offsets and totals of each group. A group of one column uses that column's totals.
     groups: Vec<(Vec<usize>, Totals)>,
     /// The work per row, as [`Statistics::counters`] reports it.
     cost: usize,
@@ -32,6 +32,7 @@ pub(super) struct FullSampling {
 }
 
 /// The totals of a column or a group.
+#[derive(Clone)]
 struct Totals {
     nulls: i64,
     /// The size of all values in bytes, excluding their datum flags.
@@ -83,24 +84,24 @@ impl Statistics for FullSampling {
             self.cells.push(summary.unwrap_or_default());
         }
 
-        for (offsets, totals) in &mut self.groups {
-            totals.add(match offsets[..] {
-                [only] => Some(self.cells[only]).filter(|(_, size)| *size != 0),
-                // A group of several columns is never NULL, even if all its cells are.
-                _ => {
-                    let cells = offsets.iter().map(|offset| self.cells[*offset]);
-                    self.group_hashes.clear();
-                    self.group_hashes
-                        .extend(cells.clone().flat_map(|(hash, _)| hash.to_le_bytes()));
-                    Some((murmur::hash(&self.group_hashes).0, cells.map(|(_, size)| size).sum()))
-                }
-            });
+        // A group of several columns is never NULL, even if all its cells are.
+        for (offsets, totals) in self.groups.iter_mut().filter(|(offsets, _)| offsets.len() != 1) {
+            let cells = offsets.iter().map(|offset| self.cells[*offset]);
+            self.group_hashes.clear();
+            self.group_hashes.extend(cells.clone().flat_map(|(hash, _)| hash.to_le_bytes()));
+            let size = cells.map(|(_, size)| size).sum();
+            totals.add(Some((murmur::hash(&self.group_hashes).0, size)));
         }
         Ok(())
     }
 
     fn memory(&self) -> usize {
-        let all = self.columns.iter().chain(self.groups.iter().map(|(_, totals)| totals));
+        // `finish` copies the totals of a column for each group of only that column.
+        let groups = self.groups.iter().map(|(offsets, totals)| match offsets[..] {
+            [only] => &self.columns[only],
+            _ => totals,
+        });
+        let all = self.columns.iter().chain(groups);
         let offsets = self.groups.iter().map(|(offsets, _)| size_of_val(&offsets[..]));
         self.records.memory()
             + self.sample.memory()
@@ -115,7 +116,11 @@ impl Statistics for FullSampling {
     fn finish(self) -> Vec<u8> {
         let mut collector =
             tipb::RowSampleCollector { count: Some(self.rows), ..Default::default() };
-        let groups = self.groups.into_iter().map(|(_, totals)| totals);
+        let group_totals = |(offsets, totals): (Vec<usize>, Totals)| match offsets[..] {
+            [only] => self.columns[only].clone(),
+            _ => totals,
+        };
+        let groups = Vec::from_iter(self.groups.into_iter().map(group_totals));
         for totals in self.columns.into_iter().chain(groups) {
             collector.null_counts.push(totals.nulls);
             collector.total_size.push(totals.bytes);

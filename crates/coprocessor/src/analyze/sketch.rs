@@ -10,7 +10,7 @@ use crate::{Error, Result, codec::datum, context::Context};
 /// A Flajolet-Martin (FM) sketch, which estimates the number of distinct values. The sketch keeps a
 /// hash only if `hash & mask` is zero. Whenever the set of hashes grows too large, the mask is
 /// widened by one bit.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct DistinctSketch {
     max_size: usize,
     mask: u64,
@@ -32,7 +32,13 @@ impl DistinctSketch {
 
     /// Returns the hash of an encoded datum. The datum is wrapped in a byte string datum before
     /// hashing, so that the hashes match TinySQL's.
+    #[inline]
     pub(super) fn hash(&mut self, value: &[u8]) -> u64 {
+        if let Some(header) = datum::short_bytes_header(value)
+            && let Some((hash, _)) = murmur::hash_short(header, value)
+        {
+            return hash;
+        }
         self.buffer.clear();
         datum::write_bytes(&mut self.buffer, value);
         murmur::hash(&self.buffer).0
@@ -117,6 +123,21 @@ impl CountSketch {
             let counter = &mut row[(slot % self.width as u64) as usize];
             *counter = change(*counter);
             slot = slot.wrapping_add(step);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_of_any_length_is_hashed_as_a_byte_string_datum() {
+        let bytes = Vec::from_iter((0..=u8::MAX).rev());
+        for len in 0..bytes.len() {
+            let mut wrapped = Vec::new();
+            datum::write_bytes(&mut wrapped, &bytes[..len]);
+            assert_eq!(DistinctSketch::new(1).hash(&bytes[..len]), murmur::hash(&wrapped).0);
         }
     }
 }

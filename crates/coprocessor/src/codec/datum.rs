@@ -155,6 +155,19 @@ pub fn write_bytes(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
+/// Returns what [`write_bytes`] writes before `value`, if the length takes one byte.
+#[inline]
+pub(crate) fn short_bytes_header(value: &[u8]) -> Option<[u8; 2]> {
+    let len = zigzag(value.len() as i64);
+    (len < 0x80).then_some([BYTES, len as u8])
+}
+
+/// Returns whether an encoded datum is a byte string in the encoding of [`write_bytes`].
+#[inline]
+pub(crate) fn is_compact_bytes(encoded: &[u8]) -> bool {
+    encoded.first() == Some(&BYTES)
+}
+
 /// Appends a decimal datum.
 pub fn write_decimal(out: &mut Vec<u8>, value: &Decimal) {
     out.push(DECIMAL);

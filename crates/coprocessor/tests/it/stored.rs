@@ -42,6 +42,11 @@ impl Source for Pairs {
         Ok(self.read.as_ref().map(|(key, value)| (&key[..], &value[..])))
     }
 
+    fn visit(&mut self, _: bool, visitor: &mut coprocessor::Visitor<'_>) -> Result<()> {
+        while self.range.pop_if(|(key, value)| visitor(key, value)).is_some() {}
+        Ok(())
+    }
+
     fn lookup_range(&self) -> Option<KeyRange> {
         self.lookup.clone()
     }

@@ -363,6 +363,27 @@ fn only_sampled_rows_count_towards_the_budget() {
 }
 
 #[test]
+fn padded_string_is_one_value_in_every_encoding() {
+    let mut pairs = Pairs::default();
+    pairs.all.insert(key::record_key(TABLE, 1), RowWriter::new().bytes(2, b"ada").finish());
+    pairs.all.insert(key::record_key(TABLE, 2), RowWriter::new().bytes(2, b"ada  ").finish());
+    pairs.all.insert(key::record_key(TABLE, 3), RowWriter::new().finish());
+
+    let mut default = Vec::new();
+    Datum::Bytes(b"ada"[..].into()).write_key(&mut default);
+    let name =
+        ColumnInfo { collation: Some(-46), default_val: Some(default.into()), ..column(2, 15, 0) };
+    let request = AnalyzeColumnsReq {
+        sample_size: Some(3),
+        sketch_size: Some(3),
+        columns_info: vec![name],
+        ..Default::default()
+    };
+    let response = super::analyze_columns(request, &mut pairs);
+    assert_eq!(distinct(response.collectors[0].fm_sketch.as_ref().unwrap()), 1);
+}
+
+#[test]
 fn year_is_one_value_in_both_row_formats() {
     let mut old_format = Vec::new();
     let mut year = Vec::new();
