@@ -127,6 +127,11 @@ impl Job {
             });
         }
 
+        // TiDB asks for a large page only after it has received several full ones.
+        if let Kind::Select(Some(page_rows)) = self.kind {
+            budget.budget.meter.check_affords(page_rows.get()).map_err(txn::Error::Engine)?;
+        }
+
         let page = self.run(ranges, rows, &mut budget)?;
         let mut response = page_response(page, rows, budget.budget);
         if let Some(version) = version

@@ -9,11 +9,15 @@ use crate::{
     write::{Write, WriteKind},
 };
 
+/// The number of a key's old versions that a visit passes before it seeks. A seek into the SSTs costs
+/// about as much.
+const OLD_VERSIONS_MAX: usize = 32;
+
 impl Cursor<'_> {
     /// Moves past the next pairs while `visitor` accepts them, and returns their number and size.
     /// Unless `needs_keys` is set, the visitor receives empty keys.
     ///
-    /// The visit ends early at any key that needs more than its newest write record, so the caller
+    /// The visit ends early at any key that needs more than its newest put or delete, so the caller
     /// must alternate it with [`next`](Cursor::next). A declined pair may be offered again.
     ///
     /// # Errors
@@ -41,6 +45,7 @@ impl Cursor<'_> {
         let mut pairs = 0;
         let mut bytes = 0;
         let mut old_versions = 0;
+        let mut non_changes = 0;
         let mut deleted_keys = 0;
         let mut failure = None;
         let next_lock = self.locks.as_ref().filter(|locks| locks.valid()).map(|locks| locks.key());
@@ -49,11 +54,16 @@ impl Cursor<'_> {
             let Some((encoded, commit_ts)) = layout::split_version(stored) else { return false };
             if encoded == self.encoded {
                 old_versions += 1;
-                return old_versions <= STEPS_BEFORE_SEEK;
+                return old_versions <= OLD_VERSIONS_MAX;
             }
             let Ok(write) = Write::view(record) else { return false };
-            if commit_ts > self.read.version || !self.read.sees(&write) || failure.is_some() {
+            if commit_ts > self.read.version || failure.is_some() {
                 return false;
+            }
+            if !self.read.sees(&write) {
+                // A long run of lock and rollback records is left to `next`, which follows pointers.
+                non_changes += 1;
+                return !write.is_change() && non_changes <= STEPS_BEFORE_SEEK;
             }
 
             let Ok(is_live) = self.read.is_live(write.deadline) else { return false };
@@ -93,10 +103,16 @@ impl Cursor<'_> {
 
             replace(&mut self.encoded, encoded);
             old_versions = 0;
+            non_changes = 0;
             true
         })?;
 
-        failure.map_or_else(|| self.skip_versions(), Err)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        if self.is_at_version() {
+            self.records.seek(&engine::past_versions(&self.encoded))?;
+        }
         Ok((pairs, bytes))
     }
 }

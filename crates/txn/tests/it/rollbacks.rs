@@ -4,7 +4,8 @@
 use engine::{Meter, Snapshot};
 use runtime::Rng;
 use txn::{
-    Concurrency, Key, LastChange, Read, Reader, ScanOptions, TxnRecord, Write, WriteKind,
+    Concurrency, CursorOptions, Key, LastChange, Read, Reader, ScanOptions, TxnRecord, Write,
+    WriteKind,
     commands::{
         BatchRollback, Command, Commit, Gc, Ingest, Mutation, MutationOp, PessimisticAction,
         PessimisticKey, PessimisticLock, Prewrite, ResolveLocks, RevertKeys,
@@ -12,7 +13,7 @@ use txn::{
     flashback::Flashback,
     mvcc,
 };
-use types::{KeyRange, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::support::{Store, bytes, list, mutation, prewrite, put, put_record, ts};
 
@@ -107,6 +108,61 @@ fn costs_do_not_grow_with_rollback_and_lock_records() {
                 end(&mut store, 10 * nth);
             }
             check_costs(&store, value);
+        }
+    }
+}
+
+#[test]
+fn one_visit_passes_keys_with_a_short_history() {
+    let store = Store::new();
+    for key in 0..20 {
+        for at in 0..key {
+            store.put_write([key as u8], 2 * at + 2, &put_record(2 * at + 1, "old"));
+        }
+        store.put_write([key as u8], 100, &put_record(99, "new"));
+        for at in 101..101 + key % 5 {
+            store.put_write([key as u8], at, &Write::rollback(ts(at), false));
+        }
+    }
+
+    let snapshot = store.snapshot();
+    let options = CursorOptions::default();
+    let mut cursor = Read::at(ts(LATER)).cursor(&*snapshot, &KeyRange::all(), options).unwrap();
+    cursor.next().unwrap();
+    assert_eq!(cursor.visit(true, |_, value| value == b"new").unwrap().0, 19);
+}
+
+#[test]
+fn scans_agree_with_gets_after_histories_of_any_length() {
+    for seed in 0..20 {
+        let mut rng = Rng::new(seed);
+        let store = Store::new();
+        let keys = Vec::from_iter((0..40).map(|key| bytes([key])));
+        for key in &keys {
+            let change_chance = [0.0, 0.1, 0.5, 1.0][rng.range(0..4) as usize];
+            for at in (1..=rng.range(0..50)).map(|nth| 2 * nth) {
+                let write = match (rng.chance(change_chance), rng.chance(0.7)) {
+                    (true, true) => put_record(at - 1, at.to_string()),
+                    (true, false) => Write::new(WriteKind::Delete, ts(at - 1)),
+                    (false, true) => Write::rollback(ts(at), false),
+                    (false, false) => Write::new(WriteKind::Lock, ts(at - 1)),
+                };
+                store.put_write(key, at, &write);
+            }
+        }
+
+        let snapshot = store.snapshot();
+        for read in [rng.range(1..100), LATER].map(|at| Read::at(ts(at))) {
+            let get = |key: &Bytes| Some((key.clone(), read.get(&*snapshot, key).unwrap()?));
+            let expected = Vec::from_iter(keys.iter().filter_map(get));
+
+            let options = ScanOptions::limit(keys.len());
+            let found = read.scan(&*snapshot, &KeyRange::all(), &options).unwrap();
+            let found = found.into_iter().map(Result::unwrap).map(|pair| (pair.key, pair.value));
+            assert_eq!(Vec::from_iter(found), expected, "seed {seed}");
+
+            let page = read.count(&*snapshot, &KeyRange::all(), &options, None).unwrap();
+            assert_eq!(page.count, expected.len() as u64, "seed {seed}");
         }
     }
 }
