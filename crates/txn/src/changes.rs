@@ -1,8 +1,13 @@
 //! A write batch expressed in MVCC terms: locks, write records and values.
 
-use types::{Bytes, Cf, Modify, TimeStamp};
+use engine::VERSION_BYTES;
+use types::{Bytes, Cf, Modify, TimeStamp, key};
 
-use crate::{layout::Key, lock::Lock, write::Write};
+use crate::{
+    layout::{self, Key},
+    lock::Lock,
+    write::Write,
+};
 
 /// An ordered list of modifications that is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +49,14 @@ impl Changes {
     /// timestamp.
     pub fn put_write(&mut self, key: &Key, commit_ts: TimeStamp, write: &Write) {
         self.put(Cf::Write, key.at(commit_ts), write.encode());
+    }
+
+    /// Like [`put_write`](Changes::put_write), for a user key that has not been encoded.
+    pub(crate) fn put_write_of(&mut self, user_key: &[u8], commit_ts: TimeStamp, write: &Write) {
+        let mut stored = Vec::with_capacity(key::encoded_len(user_key.len()) + VERSION_BYTES);
+        key::encode_into(user_key, &mut stored);
+        stored.extend(layout::version(commit_ts).to_be_bytes());
+        self.put(Cf::Write, stored.into(), write.encode());
     }
 
     /// Removes the write record of `key` at `commit_ts`.

@@ -108,7 +108,9 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
         let more = importer.write(importer.batch(second, 1999..2001, "second")).await;
         assert_eq!(importer.ingest([metas, more].concat()).await, None);
         assert_eq!(importer.get(0, first - 1).await, "");
-        assert_eq!(importer.get(1999, first).await, long);
+        for number in (99..2000).step_by(100) {
+            assert_eq!(importer.get(number, first).await, long, "each chunk should be ingested");
+        }
         assert_eq!(importer.get(1999, second).await, "second");
 
         let start_key = importer.key(1998);

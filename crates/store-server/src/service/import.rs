@@ -9,7 +9,10 @@ mod uploads;
 
 use std::{path::PathBuf, pin::pin};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{
+    StreamExt,
+    stream::{self, FuturesOrdered},
+};
 use proto::{
     errorpb,
     import_sstpb::{
@@ -40,6 +43,10 @@ const UUID_BYTES: usize = 16;
 
 /// The number of keys that `DuplicateDetect` scans on one snapshot.
 const DUPLICATE_SCAN_KEYS: usize = 16 << 10;
+
+/// The number of an upload's chunks in flight. One can be evaluated while another is replicated and a
+/// third is applied.
+const CHUNKS_IN_FLIGHT_MAX: usize = 3;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -160,27 +167,46 @@ impl ImportService {
         upload: &mut Upload,
     ) -> Result<(), Error> {
         let received_ts = self.timestamp().await?;
-        while let Some(chunk) = upload.next_chunk().await? {
-            let admission = self.kv.reads().admission();
-            let bytes = prost::Message::encoded_len(&chunk) as u64;
-            let cost = 1 + bytes / COST_BYTES;
-            let mut work = Work { cost, bytes, ..admission.work(Kind::Background) };
-            admission.observe(&mut work);
-            let _ticket = admission.admit_write(&work).await?;
+        let mut in_flight = FuturesOrdered::new();
+        loop {
+            while in_flight.len() < CHUNKS_IN_FLIGHT_MAX
+                && let Some(chunk) = upload.read_chunk(upload.ingested + in_flight.len())
+            {
+                in_flight.push_back(async move {
+                    self.ingest_chunk(context, chunk.await?, received_ts).await
+                });
+            }
 
-            runtime::offload::enter_heavy().await;
-            let pair = |pair: import::Pair| {
-                let is_put = pair.op() == Op::Put;
-                (pair.key, is_put.then_some(pair.value))
-            };
-            let pairs = chunk.pairs.into_iter().map(pair).collect();
-            let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), received_ts };
-
-            let written = self.kv.storage().txn_write(context, command).await?;
-            written.map_err(|error| Error::InvalidRequest(error.to_string()))?;
+            // After an error, a retry repeats the later chunks, which may have been written too.
+            let Some(ingested) = in_flight.next().await else { return Ok(()) };
+            ingested?;
             upload.ingested += 1;
         }
-        Ok(())
+    }
+
+    async fn ingest_chunk(
+        &self,
+        context: &RequestContext,
+        chunk: import::WriteBatch,
+        received_ts: TimeStamp,
+    ) -> Result<(), Error> {
+        let admission = self.kv.reads().admission();
+        let bytes = prost::Message::encoded_len(&chunk) as u64;
+        let cost = 1 + bytes / COST_BYTES;
+        let mut work = Work { cost, bytes, ..admission.work(Kind::Background) };
+        admission.observe(&mut work);
+        let _ticket = admission.admit_write(&work).await?;
+
+        runtime::offload::enter_heavy().await;
+        let pair = |pair: import::Pair| {
+            let is_put = pair.op() == Op::Put;
+            (pair.key, is_put.then_some(pair.value))
+        };
+        let pairs = chunk.pairs.into_iter().map(pair).collect();
+        let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), received_ts };
+
+        let written = self.kv.storage().txn_write(context, command).await?;
+        written.map(drop).map_err(|error| Error::InvalidRequest(error.to_string()))
     }
 
     async fn timestamp(&self) -> Result<TimeStamp, Error> {

@@ -1,6 +1,6 @@
 //! The Ingest command, which writes committed versions without a transaction.
 
-use engine::{Snapshot, VERSION_BYTES};
+use engine::{ColumnFamily, Snapshot, VERSION_BYTES};
 use types::{Bytes, TimeStamp, key};
 
 use super::{Command, Outcome, highest_persisted_ts};
@@ -115,19 +115,24 @@ impl Ingest {
             }
         }
 
-        let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
-        let mut write = Write::new(kind, self.commit_ts);
+        let mut write = self.record(value);
         write.has_overlapped_rollback = existing.as_ref().is_some_and(Write::has_rollback);
 
-        if let Some(value) = value.filter(|value| value.len() > SHORT_VALUE_MAX) {
+        if let Some(value) = value.filter(|value| is_long(value)) {
             changes.put_value(key, self.commit_ts, value.clone());
-        } else {
-            write.short_value = value.cloned();
-            if existing.is_some_and(|old| old.kind == WriteKind::Put && old.short_value.is_none()) {
-                changes.delete_value(key, self.commit_ts);
-            }
+        } else if existing
+            .is_some_and(|old| old.kind == WriteKind::Put && old.short_value.is_none())
+        {
+            changes.delete_value(key, self.commit_ts);
         }
         Ok(Some(write))
+    }
+
+    /// Returns the write record for a value, or for a deletion.
+    fn record(&self, value: Option<&Bytes>) -> Write {
+        let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
+        let short_value = value.filter(|value| !is_long(value)).cloned();
+        Write { short_value, ..Write::new(kind, self.commit_ts) }
     }
 
     /// Values are stored under their start timestamp, so ingest must not share a transaction's.
@@ -139,6 +144,11 @@ impl Ingest {
              has written the key; fetch a new timestamp for the ingest"
         ))
     }
+}
+
+/// Returns true if `value` does not fit into a write record.
+fn is_long(value: &Bytes) -> bool {
+    value.len() > SHORT_VALUE_MAX
 }
 
 impl Command for Ingest {
@@ -184,23 +194,34 @@ impl Command for Ingest {
 
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
-        let mut records = Vec::new();
+        let mut records = Vec::with_capacity(self.pairs.len());
+        let mut encoded = Vec::new();
         for (key, value) in &self.pairs {
-            let key = Key::new(key.clone());
-            if let Some(write) = self.stage(&mut reader, &key, value.as_ref(), &mut changes)? {
-                records.push((key, write));
-            }
+            // Nearly all keys are new, and need neither a `Key` nor a search of their history.
+            encoded.clear();
+            key::encode_into(key, &mut encoded);
+            let is_plain = !value.as_ref().is_some_and(is_long)
+                && snapshot.get(ColumnFamily::Lock, &encoded)?.is_none()
+                && snapshot.newest(&encoded)?.is_none();
+
+            let write = if is_plain {
+                Some(self.record(value.as_ref()))
+            } else {
+                self.stage(&mut reader, &Key::new(key.clone()), value.as_ref(), &mut changes)?
+            };
+            records.extend(write.map(|write| (key, write)));
         }
-        let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) else {
+        let (Some(&(first, _)), Some(&(last, _))) = (records.first(), records.last()) else {
             return Ok(Outcome::new(changes, None));
         };
 
         // Nothing may fail from here on, because only the response releases the lock.
-        let ingest_ts = concurrency.publish_ingest(first, last.user(), self.received_ts);
+        let first = Key::new(first.clone());
+        let ingest_ts = concurrency.publish_ingest(&first, last, self.received_ts);
         let lock_key = first.encoded().clone();
         let ingested_by = Some(TimeStamp(ingest_ts.0.saturating_add(INGEST_MARGIN)));
         for (key, write) in records {
-            changes.put_write(&key, self.commit_ts, &Write { ingested_by, ..write });
+            changes.put_write_of(key, self.commit_ts, &Write { ingested_by, ..write });
         }
         Ok(Outcome::new(changes, Some(lock_key)))
     }

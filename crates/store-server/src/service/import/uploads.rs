@@ -44,7 +44,7 @@ pub(super) struct Upload {
     pending: WriteBatch,
     pending_bytes: usize,
     last_key: Bytes,
-    /// The number of chunks that have been ingested.
+    /// The number of leading chunks that have been ingested.
     pub(super) ingested: usize,
     _permit: OwnedSemaphorePermit,
 }
@@ -165,17 +165,17 @@ impl Upload {
         self.chunks.len() as u64 * CHUNK_BYTES as u64
     }
 
-    /// Reads the first chunk that has not been ingested.
-    pub(super) async fn next_chunk(&self) -> Result<Option<WriteBatch>, Error> {
-        let Some(&chunk) = self.chunks.get(self.ingested) else {
-            return Ok(None);
-        };
+    /// Returns a future that reads the chunk at `index`, or `None` if there is no such chunk.
+    pub(super) fn read_chunk(
+        &self,
+        index: usize,
+    ) -> Option<impl Future<Output = Result<WriteBatch, Error>> + use<>> {
+        let chunk = *self.chunks.get(index)?;
         let file = Arc::clone(&self.file);
-        blocking(move || {
+        Some(blocking(move || {
             let data = file.read(chunk)?;
-            WriteBatch::decode(Bytes::from(data)).map(Some).map_err(io::Error::other)
-        })
-        .await
+            WriteBatch::decode(Bytes::from(data)).map_err(io::Error::other)
+        }))
     }
 }
 
@@ -216,9 +216,9 @@ mod tests {
         upload.append(batch(6, 4..6, 1)).await.unwrap();
         upload.flush().await.unwrap();
         let mut chunks = Vec::new();
-        while let Some(chunk) = upload.next_chunk().await.unwrap() {
+        while let Some(chunk) = upload.read_chunk(chunks.len()) {
+            let chunk = chunk.await.unwrap();
             chunks.push((chunk.commit_ts, chunk.pairs.len()));
-            upload.ingested += 1;
         }
         assert_eq!(chunks, [(5, 2), (5, 2), (6, 2)]);
     }
