@@ -64,7 +64,10 @@ impl KeyRange {
     /// Returns true if the range contains `key`.
     #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
-        &self.start[..] <= key && (self.end.is_empty() || key < &self.end[..])
+        // An empty `Bytes` has a dangling pointer. glibc's AVX-512 `memcmp` takes 40 times as long for
+        // such a pointer, because its masked load must suppress a page fault.
+        (self.start.is_empty() || &self.start[..] <= key)
+            && (self.end.is_empty() || key < &self.end[..])
     }
 
     /// Returns true if the range contains no keys.
