@@ -40,6 +40,7 @@ mod batch;
 mod cf_trees;
 #[cfg(feature = "testing")]
 pub mod contract;
+mod cpu_cache;
 mod load;
 mod lsm;
 mod manual;

@@ -45,6 +45,7 @@ use std::{
     },
     thread::JoinHandle,
     time::Duration,
+    vec,
 };
 
 use arc_swap::ArcSwap;
@@ -71,7 +72,7 @@ use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Listener, Op, Options, Pairs, PerCf, Poison, Progress, Result,
-    Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch, WriteRate,
+    Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch, WriteRate, cpu_cache,
     middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
     open::Environment,
     write_buffer::CHANGE_OVERHEAD,
@@ -187,21 +188,22 @@ impl Core {
     ) -> Result<()> {
         let sst_bytes = self.flushed_sst_bytes();
         let mut allowance = self.space.admit_flush(&batch);
-        let mut ops = batch.into_ops().into_iter().peekable();
+        let mut ops = batch.into_ops().into_iter();
         let mut changes = Vec::new();
         for cf in ColumnFamily::ALL {
             let mut deleted = Vec::new();
             let is_range = |op: &Op| op.cf() == cf && matches!(op, Op::DeleteRange(..));
-            while let Some(Op::DeleteRange(_, range)) = ops.next_if(is_range) {
+            while let Some(Op::DeleteRange(_, range)) = next_op_if(&mut ops, is_range) {
                 deleted.push(range);
             }
 
-            let entries =
-                std::iter::from_fn(|| ops.next_if(|op| op.cf() == cf)).map(|op| match op {
+            let entries = std::iter::from_fn(|| next_op_if(&mut ops, |op| op.cf() == cf)).map(
+                |op| match op {
                     Op::Put(_, key, value) => put_entry(key, value, seqno),
                     Op::Delete(_, key) => Entry::new_tombstone(key, seqno),
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
-                });
+                },
+            );
             let entries = entries.inspect(|entry| on_progress(table::entry_bytes(entry)));
             let mut entries = entries.map(|entry| allowance.admit(&self.space, entry));
             let slices = write_tables(&self.files, Output::flushed(cf, sst_bytes), &mut entries)?;
@@ -244,6 +246,23 @@ impl Core {
         self.measure_debt(&[cf]);
         Ok(())
     }
+}
+
+/// Takes the next operation if it meets the `condition`. Also prefetches a later one, because the
+/// write buffer stores keys and values in their order of arrival.
+fn next_op_if(ops: &mut vec::IntoIter<Op>, condition: impl FnOnce(&Op) -> bool) -> Option<Op> {
+    // Writing this many entries takes longer than a load from memory.
+    const DISTANCE: usize = 8;
+
+    match ops.as_slice().get(DISTANCE) {
+        Some(Op::Put(_, key, value)) => {
+            cpu_cache::prefetch::<[u8]>(key);
+            cpu_cache::prefetch::<[u8]>(value);
+        }
+        Some(Op::Delete(_, key)) => cpu_cache::prefetch::<[u8]>(key),
+        Some(Op::DeleteRange(..)) | None => {}
+    }
+    if ops.as_slice().first().is_some_and(condition) { ops.next() } else { None }
 }
 
 /// Returns the SST entry for a put. This engine orders entries by the age of their runs. `seqno`

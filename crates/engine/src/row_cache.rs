@@ -40,7 +40,7 @@ use bytes::Buf;
 use types::{Bytes, KeyRange};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{CacheLoan, ColumnFamily, Result, VERSION_BYTES, batch::owned};
+use crate::{CacheLoan, ColumnFamily, Result, VERSION_BYTES, batch::owned, cpu_cache::prefetch};
 
 /// The maximum total size of the rows in one set of the set-associative cache.
 const SET_BYTES: usize = 8 << 10;
@@ -62,13 +62,6 @@ const LOAN_STEPS: usize = 64;
 /// The number of remembered purges. It also bounds the work of applying them: a set drops all its
 /// rows if they would need more comparisons.
 const PURGES_MAX: usize = 1024;
-
-/// The size of a CPU cache line.
-const LINE_BYTES: usize = 64;
-
-/// The maximum number of CPU cache lines to prefetch per row. The CPU's hardware prefetcher loads
-/// any further lines while the row is being read.
-const LINES_PREFETCHED: usize = 8;
 
 /// A row cache. The default instance has no capacity and caches nothing.
 #[derive(Default)]
@@ -289,16 +282,18 @@ impl RowCache {
         }
     }
 
+    /// Prefetches the set that [`RowCache::write`] locks for `key` into the CPU cache.
+    pub(crate) fn prefetch_write(&self, cf: ColumnFamily, key: &[u8]) {
+        if let Some((slot, _)) = split_version(cf, key).and_then(|(key, _)| self.locate(cf, key)) {
+            prefetch::<AlignedSet>(slot);
+        }
+    }
+
     /// Updates the cache for a write of `key` by the batch with sequence number `number`. A `value`
     /// of `None` is a delete. Must be called before any snapshot that includes the batch is
     /// published.
     pub(crate) fn write(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
-        let (key, version) = match (cf, key.split_last_chunk::<VERSION_BYTES>()) {
-            (ColumnFamily::Write, None) | (ColumnFamily::Meta, _) => return,
-            (ColumnFamily::Write, Some((key, version))) => (key, &version[..]),
-            _ => (key, &[][..]),
-        };
-
+        let Some((key, version)) = split_version(cf, key) else { return };
         let Some((mut set, tag)) = self.set(cf, key) else { return };
         set.last_write = number;
         // Only update rows that are already cached, so that a bulk write does not evict rows that
@@ -386,20 +381,14 @@ fn lock(set: &AlignedSet) -> MutexGuard<'_, Set> {
     set.0.lock().expect("row cache lock poisoned")
 }
 
-/// Starts loading `value` into the CPU cache without waiting. Does nothing except on x86-64,
-/// because stable Rust has no prefetch intrinsic for other architectures.
-fn prefetch<T: ?Sized>(value: &T) {
-    let start = std::ptr::from_ref(value).cast::<i8>();
-    let bytes = start.addr() % LINE_BYTES + size_of_val(value);
-    for line in 0..bytes.div_ceil(LINE_BYTES).min(LINES_PREFETCHED) {
-        let _address = start.wrapping_add(line * LINE_BYTES);
-        #[cfg(target_arch = "x86_64")]
-        // SAFETY: every x86-64 CPU supports the instruction, and it never faults, whatever the
-        // address.
-        unsafe {
-            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-            _mm_prefetch::<_MM_HINT_T0>(_address);
-        }
+/// Splits a stored key into the key of its row and its version. Returns `None` if no row can
+/// depend on the key.
+fn split_version(cf: ColumnFamily, key: &[u8]) -> Option<(&[u8], &[u8])> {
+    match cf {
+        ColumnFamily::Write => key.split_at_checked(key.len().checked_sub(VERSION_BYTES)?),
+        // Unlike `&[]`, this empty slice has a valid pointer, which `memcmp` needs to be fast.
+        ColumnFamily::Default | ColumnFamily::Lock => Some((key, &key[..0])),
+        ColumnFamily::Meta => None,
     }
 }
 

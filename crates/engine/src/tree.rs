@@ -24,7 +24,7 @@ pub(crate) use cursor::Cursor;
 use inner::{Child, Inner, Right};
 use sorted::Sorted;
 
-use crate::{Direction, batch::owned};
+use crate::{Direction, batch::owned, cpu_cache::prefetch};
 
 /// The maximum number of entries in a leaf and of children in an inner node. At this size, nodes
 /// are cheap to copy and a million keys still fit in four levels.
@@ -33,6 +33,9 @@ const FANOUT: usize = 32;
 /// A node with fewer than this many entries or children is merged with a sibling, provided that the
 /// merged node would not exceed [`FANOUT`].
 const MERGE_THRESHOLD: usize = FANOUT / 4;
+
+/// The number of keys that [`Tree::prefetch`] handles. Their nodes fit in the CPU's first-level cache.
+pub(crate) const PREFETCH_KEYS: usize = 32;
 
 /// A value that can be stored in a tree.
 pub(crate) trait Value: Clone {
@@ -69,7 +72,7 @@ impl<V: Value> Entry<V> {
 /// or values.
 type Leaf<V> = Sorted<Arc<Entry<V>>>;
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all nodes are leaves")]
 pub(crate) enum Node<V> {
     Leaf(Leaf<V>),
@@ -99,11 +102,51 @@ impl<V> Default for Tree<V> {
 impl<V: Value> Tree<V> {
     /// Returns the value of `key`, if it exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
+        let leaf = self.leaf_of(key);
+        leaf.find(key).ok().map(|i| &leaf.items()[i].value)
+    }
+
+    /// Prefetches the nodes on the paths to the first [`PREFETCH_KEYS`] of `keys`. The paths advance
+    /// one level at a time, so that their cache misses overlap.
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let mut paths = [(&[][..], &*self.root); PREFETCH_KEYS];
+        let mut count = 0;
+        for (path, key) in paths.iter_mut().zip(keys) {
+            path.0 = key;
+            count += 1;
+        }
+
+        // The keys of a sorted load share their nodes, so a second search would only cost time.
+        let paths = &mut paths[..count];
+        let [(first, _), (second, _), ..] = *paths else { return };
+        if std::ptr::eq(self.leaf_of(first), self.leaf_of(second)) {
+            return;
+        }
+
+        // All leaves are on the same level.
+        while let Node::Inner(_) = paths[0].1 {
+            for (key, node) in &mut *paths {
+                let Node::Inner(inner) = *node else { unreachable!("the tree must be balanced") };
+                *node = &inner.children()[inner.route(key)].node;
+                prefetch::<Node<V>>(node);
+            }
+            for (_, node) in &*paths {
+                match node {
+                    Node::Inner(inner) => inner.prefetch_separators(),
+                    Node::Leaf(leaf) => prefetch(leaf.items()),
+                }
+            }
+        }
+    }
+
+    /// Returns the leaf whose key range contains `key`.
+    #[inline]
+    fn leaf_of(&self, key: &[u8]) -> &Leaf<V> {
         let mut node = &self.root;
         loop {
             match &**node {
                 Node::Inner(inner) => node = &inner.children()[inner.route(key)].node,
-                Node::Leaf(leaf) => return leaf.find(key).ok().map(|i| &leaf.items()[i].value),
+                Node::Leaf(leaf) => return leaf,
             }
         }
     }
@@ -241,9 +284,11 @@ impl<V: Value> Tree<V> {
         first_from(&self.root, key, |order| order == Ordering::Less)
     }
 
-    /// Returns the position of the first entry whose key is greater than `key`.
+    /// Returns the position of the first entry whose key is greater than `key`. A scan calls this
+    /// to reach its next leaf, so the leaf's keys are prefetched.
     pub(crate) fn after(&self, key: &[u8]) -> Option<Position<V>> {
         first_from(&self.root, key, |order| order != Ordering::Greater)
+            .inspect(|position| position.leaf.prefetch_keys())
     }
 
     /// Returns the position of the last entry whose key is at or before `key`.
@@ -251,9 +296,11 @@ impl<V: Value> Tree<V> {
         last_until(&self.root, key, |order| order != Ordering::Greater)
     }
 
-    /// Returns the position of the last entry whose key is less than `key`.
+    /// Returns the position of the last entry whose key is less than `key`. Prefetches like
+    /// [`Tree::after`].
     pub(crate) fn before(&self, key: &[u8]) -> Option<Position<V>> {
         last_until(&self.root, key, |order| order == Ordering::Less)
+            .inspect(|position| position.leaf.prefetch_keys())
     }
 
     /// Returns the position of the last entry.
@@ -281,24 +328,61 @@ impl<V: Value> Position<V> {
 
     /// Returns the position of the next entry. `tree` must be the tree that this position came
     /// from.
-    pub(crate) fn next(&self, tree: &Tree<V>) -> Option<Position<V>> {
+    pub(crate) fn next(self, tree: &Tree<V>) -> Option<Position<V>> {
         if self.index + 1 < self.leaf.entries().len() {
-            return Some(Position { leaf: self.leaf.clone(), index: self.index + 1 });
+            return Some(Position { index: self.index + 1, ..self });
         }
         tree.after(&self.entry().key)
     }
 
     /// Returns the position of the previous entry. `tree` must be the tree that this position came
     /// from.
-    pub(crate) fn prev(&self, tree: &Tree<V>) -> Option<Position<V>> {
+    pub(crate) fn prev(self, tree: &Tree<V>) -> Option<Position<V>> {
         if self.index > 0 {
-            return Some(Position { leaf: self.leaf.clone(), index: self.index - 1 });
+            return Some(Position { index: self.index - 1, ..self });
         }
         tree.before(&self.entry().key)
     }
 }
 
+impl<V> Node<V> {
+    /// Prefetches the entries of a leaf, which are scattered in memory.
+    fn prefetch_entries(&self) {
+        if let Node::Leaf(leaf) = self {
+            for entry in leaf.items() {
+                prefetch::<Entry<V>>(entry);
+            }
+        }
+    }
+}
+
+/// Copying a leaf changes the reference count of each entry.
+impl<V: Clone> Clone for Node<V> {
+    fn clone(&self) -> Node<V> {
+        self.prefetch_entries();
+        match self {
+            Node::Leaf(leaf) => Node::Leaf(leaf.clone()),
+            Node::Inner(inner) => Node::Inner(inner.clone()),
+        }
+    }
+}
+
+/// Dropping a leaf changes the reference count of each entry.
+impl<V> Drop for Node<V> {
+    fn drop(&mut self) {
+        self.prefetch_entries();
+    }
+}
+
 impl<V: Value> Node<V> {
+    /// Prefetches the entries of a leaf and their keys.
+    fn prefetch_keys(&self) {
+        self.prefetch_entries();
+        for entry in self.entries() {
+            prefetch::<[u8]>(&entry.key);
+        }
+    }
+
     fn len(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.items().len(),
@@ -620,6 +704,9 @@ mod tests {
                 } else {
                     tree.remove(&key);
                     model.remove(&key);
+                }
+                if step % 100 == 0 {
+                    tree.prefetch(model.keys().step_by(50).map(|key| &key[..]));
                 }
                 if step % 500 == 0 {
                     copies.push((tree.clone(), model.clone()));

@@ -51,8 +51,14 @@ use self::{
 use crate::{
     Caching, ColumnFamily, Engine, Error, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
     SMALL_RANGE_BYTES, SMALL_RANGE_KEYS, Snapshot, Stalls, Statistics, WriteBatch, WriteRate,
-    arena::Arena, batch::owned, load, open::Environment, or_if_corrupt, row_cache::RowCache,
-    tree::Tree, visible::Visible,
+    arena::Arena,
+    batch::owned,
+    load,
+    open::Environment,
+    or_if_corrupt,
+    row_cache::RowCache,
+    tree::{PREFETCH_KEYS, Tree},
+    visible::Visible,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -432,7 +438,11 @@ impl Core {
     fn buffer_batch(&self, writer: &mut Writer, batch: &WriteBatch, in_base_flags: Vec<bool>) {
         let number = writer.number;
         let mut in_base_flags = in_base_flags.into_iter();
-        for op in batch.ops() {
+        for (index, op) in batch.ops().iter().enumerate() {
+            if index.is_multiple_of(PREFETCH_KEYS) {
+                self.prefetch(&writer.newest, &batch.ops()[index..]);
+            }
+
             let (cf, key, value) = match op {
                 Op::Put(cf, key, value) => (*cf, key, Some(value)),
                 Op::Delete(cf, key) => (*cf, key, None),
@@ -454,6 +464,21 @@ impl Core {
                 let change = value.map_or(Change::Removed, |value| Change::Put(value, number));
                 changes.insert_with(key, || arena.owned(key), |_| change);
             }
+        }
+    }
+
+    /// Prefetches the memory that the first [`PREFETCH_KEYS`] of `ops` will change. Locks and
+    /// metadata are few, so their nodes are usually in the CPU cache.
+    fn prefetch(&self, layer: &Layer, ops: &[Op]) {
+        for cf in [ColumnFamily::Default, ColumnFamily::Write] {
+            let keys = ops.iter().take(PREFETCH_KEYS).filter_map(|op| match op {
+                Op::Put(of, key, _) | Op::Delete(of, key) if *of == cf => Some(&key[..]),
+                _ => None,
+            });
+            for key in keys.clone() {
+                self.rows.prefetch_write(cf, key);
+            }
+            layer.changes[cf].prefetch(keys);
         }
     }
 

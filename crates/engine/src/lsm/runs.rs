@@ -137,6 +137,9 @@ impl Runs {
                 }
             }
         }
+        if candidates.is_empty() {
+            return Ok(None);
+        }
 
         let mut merge = Merge::new(&candidates, &range, ScanOptions::cached(Direction::Forward))?;
         while let Some(entry) = merge.entry() {

@@ -1,8 +1,11 @@
 //! A bidirectional cursor over a key range of an immutable tree.
 
+use std::sync::Arc;
+
 use types::KeyRange;
 
 use super::{Entry, Position, Tree, Value};
+use crate::is_before;
 
 /// A cursor over a key range of a tree. Seek keys outside the range are clamped to its bounds.
 #[derive(Debug)]
@@ -52,12 +55,34 @@ impl<V: Value> Cursor<V> {
 
     /// Moves to the next entry. An invalid cursor stays invalid.
     pub(crate) fn next(&mut self) {
-        self.move_to(self.position.as_ref().and_then(|position| position.next(&self.tree)));
+        let position = self.position.take().and_then(|position| position.next(&self.tree));
+        self.move_to(position);
+    }
+
+    /// Moves forward past the entries before `end` that `visitor` accepts.
+    pub(crate) fn visit(&mut self, end: Option<&[u8]>, mut visitor: impl FnMut(&Entry<V>) -> bool) {
+        let range_end = Some(&self.range.end[..]).filter(|end| !end.is_empty());
+        let end = end.into_iter().chain(range_end).min();
+
+        let mut position = self.position.take();
+        while let Some(Position { leaf, index }) = &mut position {
+            let entries = &leaf.entries()[*index..];
+            let last_key = &entries.last().expect("a position must point to an entry").key[..];
+            let end_in_leaf = end.filter(|end| last_key >= *end);
+            let stops = |entry: &Entry<V>| !is_before(&entry.key, end_in_leaf) || !visitor(entry);
+            if let Some(accepted) = entries.iter().map(Arc::as_ref).position(stops) {
+                *index += accepted;
+                break;
+            }
+            position = self.tree.after(last_key);
+        }
+        self.move_to(position);
     }
 
     /// Moves to the previous entry. An invalid cursor stays invalid.
     pub(crate) fn prev(&mut self) {
-        self.move_to(self.position.as_ref().and_then(|position| position.prev(&self.tree)));
+        let position = self.position.take().and_then(|position| position.prev(&self.tree));
+        self.move_to(position);
     }
 
     /// Invalidates the cursor.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use types::Bytes;
 
 use super::{Node, sorted::Sorted};
+use crate::cpu_cache::prefetch;
 
 /// An inner node. Its children are in key order.
 #[derive(Clone, Debug)]
@@ -55,6 +56,11 @@ impl<V: Clone> Inner<V> {
     /// Returns a mutable reference to child `at`.
     pub(super) fn child_mut(&mut self, at: usize) -> &mut Child<V> {
         &mut self.children[at]
+    }
+
+    /// Prefetches the separators, which [`Inner::route`] searches.
+    pub(super) fn prefetch_separators(&self) {
+        prefetch::<Sorted<Bytes>>(&self.separators);
     }
 
     /// Returns the index of the child whose key range contains `key`.

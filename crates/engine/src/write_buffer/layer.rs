@@ -14,7 +14,7 @@ use crate::{
     arena::Arena,
     cf_trees::CfTrees,
     is_before, newest,
-    tree::{Cursor, Entry, Value},
+    tree::{Cursor, Entry, Position, Value},
     visible::Visible,
 };
 
@@ -46,14 +46,17 @@ impl Snapshot for Layer {
             stored => stored?,
         };
         if let Some((version, _)) = &stored
+            && !self.deleted.of(ColumnFamily::Write).is_empty()
             && self.deleted.find(ColumnFamily::Write, &newest::versioned(key, *version)).is_some()
         {
             return search();
         }
 
-        let mut changes = Cursor::new(&self.changes[ColumnFamily::Write], &newest::range(key));
-        changes.seek_to_first();
-        let Some(first) = changes.entry() else { return Ok(stored) };
+        let position = self.changes[ColumnFamily::Write].at_or_after(key);
+        let first = position.as_ref().map(Position::entry);
+        let Some(first) = first.filter(|first| first.key.starts_with(key)) else {
+            return Ok(stored);
+        };
         let Some(version) = newest::version_of(key, &first.key) else { return search() };
         match (stored, first.value.value()) {
             (Some(stored), _) if stored.0 < version => Ok(Some(stored)),
@@ -288,12 +291,21 @@ impl Iter for LayerIter {
         {
             self.next()?;
 
-            // The base is unchanged up to the next buffered key.
-            if self.current.take_if(|source| *source == Source::Base).is_some() {
-                let next_change = self.changes.entry().map(|change| &change.key[..]);
-                self.base.visit(end.into_iter().chain(next_change).min(), visitor)?;
-                self.select();
+            // Each source is the only one up to the next key of the other.
+            match self.current.take() {
+                Some(Source::Base) => {
+                    let next_change = self.changes.entry().map(|change| &change.key[..]);
+                    self.base.visit(end.into_iter().chain(next_change).min(), visitor)?;
+                }
+                Some(Source::Changes) => {
+                    let next_stored = self.base.valid().then(|| self.base.key());
+                    self.changes.visit(end.into_iter().chain(next_stored).min(), |change| {
+                        change.value.value().is_some_and(|value| visitor(&change.key, value))
+                    });
+                }
+                Some(Source::Both) | None => {}
             }
+            self.select();
         }
         Ok(self.valid())
     }
