@@ -48,9 +48,12 @@ pub use prefetch::Prefetch;
 pub(crate) use region::AppliedRegion;
 pub use replace::{RangeJob, RangeJobResult};
 
-/// Regions share an engine batch up to this many operations. The engine can apply such a batch in
-/// place, but must keep a snapshot for readers during a long one.
+/// Entries share an engine batch up to this many operations. The engine can apply such a batch in
+/// place. During a long one it must keep a snapshot for readers, and copy every node that it changes.
 const SHARED_BATCH_OPS: usize = 128;
+
+/// The capacity of a batch that is expected to fill up. The last entry may exceed the limit.
+const BATCH_CAPACITY: usize = SHARED_BATCH_OPS + SHARED_BATCH_OPS / 4;
 
 /// The replicated state machine that interprets write commands. `storage` implements it for raw and
 /// transactional commands.
@@ -367,7 +370,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<Applied<M::Response>>> {
         let tasks = tasks.into_iter();
         let mut results = Vec::with_capacity(tasks.len());
-        let batch_ops = (4 * tasks.len()).min(SHARED_BATCH_OPS + SHARED_BATCH_OPS / 4);
+        let batch_ops = (4 * tasks.len()).min(BATCH_CAPACITY);
         for task in tasks {
             if self.batch.is_empty() {
                 self.batch.reserve(batch_ops);
@@ -375,7 +378,7 @@ impl<M: StateMachine> Applier<M> {
             self.run_task(task, &mut results)?;
 
             // A flush is safe between tasks, because each one leaves its apply state in the batch.
-            if self.batch.len() >= SHARED_BATCH_OPS {
+            if self.is_batch_full() {
                 self.flush()?;
             }
         }
@@ -534,6 +537,13 @@ impl<M: StateMachine> Applier<M> {
                 return Err(Error::Gap { region: region_id, applied, base: index - 1 });
             }
 
+            // Each batch carries the apply state that matches its data.
+            if self.is_batch_full() {
+                state::put_apply_state(&mut self.batch, region_id, replica.applied);
+                self.flush()?;
+                self.batch.reserve(BATCH_CAPACITY);
+            }
+
             let epoch = replica.region.epoch;
             let outcome = match entry.kind {
                 EntryKind::Normal => {
@@ -586,12 +596,6 @@ impl<M: StateMachine> Applier<M> {
             replica.applied = ApplyState { index, term };
             if let Some(outcome) = outcome {
                 results.push(EntryResult { index, term, outcome });
-            }
-
-            // Write a large batch early. Each batch carries the apply state that matches its data.
-            if self.batch.bytes() > limits::WRITE_BATCH_BYTES_MAX {
-                state::put_apply_state(&mut self.batch, region_id, replica.applied);
-                self.flush()?;
             }
         }
 
@@ -659,6 +663,10 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn put_region(&mut self, region: &Region) {
         let state = RegionState { state: PeerState::Normal, region: region.clone() };
         state::put_region_state(&mut self.batch, &state);
+    }
+
+    fn is_batch_full(&self) -> bool {
+        self.batch.len() >= SHARED_BATCH_OPS || self.batch.bytes() > limits::WRITE_BATCH_BYTES_MAX
     }
 
     fn flush(&mut self) -> Result<()> {

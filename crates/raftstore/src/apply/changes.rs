@@ -137,6 +137,7 @@ impl<'a> Changes<'a> {
         }
 
         let mut written = Written::default();
+        self.batch.reserve(self.pending.len());
         for change in self.pending.drain(..) {
             match change {
                 Modify::Put { cf, key, value } => {

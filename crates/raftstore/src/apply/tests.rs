@@ -1,13 +1,13 @@
-//! Tests the applier's invariants, and that a region's GC safe point is persisted and inherited.
+//! Tests the applier's batches and invariants, and that a region's GC safe point is persisted and inherited.
 
 use std::{path::Path, sync::Arc};
 
-use engine::{Engine, MemoryEngine, WriteBatch};
+use engine::{ColumnFamily, Engine, MemoryEngine, WriteBatch};
 use raft::{Entry, EntryKind};
 use runtime::{Fs, sim::SimFs};
 use types::{
-    Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp,
-    sync::Mutex,
+    Bytes, Cf, KeyRange, Modify, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
+    TimeStamp, sync::Mutex,
 };
 
 use super::{AppliedRegion, Applier, Changes, StateMachine, Task};
@@ -154,6 +154,47 @@ fn missing_entry_is_an_error() {
 
     assert!(matches!(result, Err(Error::Gap { applied: 5, base: 6, .. })), "{result:?}");
     assert_eq!(safe_point(&engine, 1), 0);
+}
+
+/// A state machine whose commands put ten keys. It records the applied index that the engine has
+/// before each command, and checks that the engine has exactly the keys of that index.
+struct TenKeysMachine(MemoryEngine, Vec<u64>);
+
+impl StateMachine for TenKeysMachine {
+    type Response = ();
+
+    fn apply(&mut self, _: &Bytes, changes: &mut Changes<'_>) -> engine::Result<()> {
+        let key = |index: u64, n: u64| Bytes::from(format!("{index}/{n}"));
+        let (region, index) = changes.position();
+        let snapshot = self.0.snapshot()?;
+        let applied = state::apply_state(&*snapshot, region).unwrap().unwrap().index;
+        for earlier in ApplyState::FIRST.index + 1..index {
+            let is_stored = snapshot.get(ColumnFamily::Default, &key(earlier, 9))?.is_some();
+            assert_eq!(is_stored, earlier <= applied);
+        }
+        self.1.push(applied);
+
+        for n in 0..10 {
+            changes.push(Modify::Put { cf: Cf::Default, key: key(index, n), value: Bytes::new() });
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn many_entries_of_one_region_are_written_in_short_batches() {
+    let (_, engine) = applier();
+    let mut applier = Applier::new(Arc::new(engine.clone()), TenKeysMachine(engine, Vec::new()));
+    let applied = ApplyState::FIRST;
+    let entries = (6..46).map(|index| raise_entry(index, 0)).collect();
+    let tasks = [
+        Task::Register { region: region().into(), peer_id: LOCAL_PEER, applied },
+        Task::Entries { region_id: RegionId(1), peer_id: LOCAL_PEER, entries },
+    ];
+    applier.apply(tasks).unwrap();
+
+    applier.machine.1.dedup();
+    assert_eq!(applier.machine.1, [5, 18, 31, 44], "a batch should end after 13 entries");
 }
 
 /// A state machine for which the safe point 99 needs data that is never in memory.
