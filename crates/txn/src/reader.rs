@@ -16,6 +16,9 @@ use crate::{
 /// A search for a transaction's record checks this many of the newest records before it seeks.
 const NEWEST_RECORDS: usize = 8;
 
+/// Fewer keys have too few cache misses to pay for a prefetch, which locks each row twice.
+const PREFETCH_KEYS_MIN: usize = 4;
+
 /// The state of a transaction according to the write records of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnRecord {
@@ -162,6 +165,14 @@ impl<'a> Reader<'a> {
     /// Creates a reader for `snapshot`.
     pub fn new(snapshot: &'a dyn Snapshot) -> Reader<'a> {
         Reader { snapshot, records: None }
+    }
+
+    /// Prepares the CPU cache for reads of the newest write records of `keys`.
+    pub(crate) fn prefetch(&self, keys: &[Key]) {
+        if keys.len() >= PREFETCH_KEYS_MIN {
+            let encoded: Vec<_> = keys.iter().map(|key| key.encoded()[..].into()).collect();
+            self.snapshot.prefetch(ColumnFamily::Write, &encoded);
+        }
     }
 
     /// Returns the lock that transaction `start_ts` holds on `key`, or else another transaction's

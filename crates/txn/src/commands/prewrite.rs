@@ -395,14 +395,18 @@ impl<'a> Attempt<'a> {
 
         self.is_batch = last_index.is_empty() && self.may_share_memory_lock();
 
-        for (index, mutation) in mutations.iter().enumerate() {
+        let keys: Vec<Key> = mutations.iter().map(|it| Key::new(it.key.clone())).collect();
+        if !self.request.is_pessimistic() {
+            self.reader.prefetch(&keys);
+        }
+
+        for (index, (mutation, key)) in mutations.iter().zip(&keys).enumerate() {
             // If a key appears more than once, its last mutation wins.
             if last_index.get(&mutation.key).is_some_and(|last: &usize| *last != index) {
                 continue;
             }
 
-            let key = Key::new(mutation.key.clone());
-            let error = match self.prewrite(index, mutation, &key) {
+            let error = match self.prewrite(index, mutation, key) {
                 Ok(()) => continue,
                 Err(Error::Key(error)) => error,
                 Err(error) => return Err(error),
@@ -410,7 +414,7 @@ impl<'a> Attempt<'a> {
 
             if self.may_be_already_committed(&error)
                 && !mutant!("txn_retry_commits_again")
-                && let Some(at) = self.reader.txn_record(&key, self.request.start_ts)?.commit_ts()
+                && let Some(at) = self.reader.txn_record(key, self.request.start_ts)?.commit_ts()
             {
                 return Ok(AttemptOutcome::Committed(at));
             }
