@@ -69,6 +69,9 @@ use super::{
 /// The result of a transactional read or command. The inner error is a key error, such as a lock.
 type TxnResult<T> = Result<Result<T, KeyError>, storage::Error>;
 
+/// The version of an existing key, or the error of a record that blocks its read.
+type KeyResult = Option<Result<Version, KeyError>>;
+
 /// How to respond to a commit of a key that was never prewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnMissing {
@@ -95,7 +98,8 @@ impl KvService {
             clear_committed_locks(&mut request.context);
         }
 
-        let found = match self.find_value(&request).await {
+        let found = self.find_value(request.context.as_ref(), request.version, &request.key).await;
+        let found = match found.map(|found| found.and_then(Option::transpose)) {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => return GetResponse::from_key_error(error),
             Err(storage::Error::KeyTooLarge { .. }) => None,
@@ -125,22 +129,27 @@ impl KvService {
     }
 
     /// Reads the version of a key, and charges its value to the memory quota.
-    async fn find_value(&self, request: &GetRequest) -> TxnResult<Option<Version>> {
-        let context = context(request.context.as_ref());
-        let read = convert_txn::read(request.context.as_ref(), request.version);
-        let key = &request.key;
+    async fn find_value(
+        &self,
+        context: Option<&Context>,
+        version: u64,
+        key: &Bytes,
+    ) -> TxnResult<KeyResult> {
+        let route = convert::context(context);
+        let read = convert_txn::read(context, version);
         let target = ReadTarget::Keys(std::slice::from_ref(key));
-        let result = self.storage().txn_read(&context, target, &read, |read, snapshot, _| {
-            blocking::in_memory(|| read.find(snapshot, key))
+        let result = self.storage().txn_read(&route, target, &read, |read, snapshot, _| {
+            blocking::in_memory(|| find_key(read, snapshot, key))
         });
+        let find_waiting = || Box::pin(self.find_value_waiting(context, version, key));
         let mut found = match self.await_split_reports(pin!(result)).await {
-            Err(error) if error.is_cache_miss() => return self.find_value_waiting(request).await,
+            Err(error) if error.is_cache_miss() => return find_waiting().await,
             found => found?,
         };
 
-        if let Ok(Some(Version { value, .. })) = &mut found {
+        if let Ok(Some(Ok(Version { value, .. }))) = &mut found {
             let Some(charged) = self.charge_memory(std::mem::take(value)) else {
-                return self.find_value_waiting(request).await;
+                return find_waiting().await;
             };
             *value = charged;
             offload_if_large(value.len()).await;
@@ -149,21 +158,48 @@ impl KvService {
     }
 
     /// Reads a value again, and waits for the disk or the memory quota.
-    async fn find_value_waiting(&self, request: &GetRequest) -> TxnResult<Option<Version>> {
-        let key = request.key.clone();
-        let target = ReadTarget::Keys(std::slice::from_ref(&request.key));
-        let result = self.read_as_of(
-            request.context.clone(),
-            request.version,
-            target,
-            move |_, read, snapshot, _| read.find(snapshot, &key),
-        );
+    async fn find_value_waiting(
+        &self,
+        context: Option<&Context>,
+        version: u64,
+        key: &Bytes,
+    ) -> TxnResult<KeyResult> {
+        let target = ReadTarget::Keys(std::slice::from_ref(key));
+        let key = key.clone();
+        let result =
+            self.read_as_of(context.cloned(), version, target, move |_, read, snapshot, _| {
+                find_key(read, snapshot, &key)
+            });
         let (mut found, reservation) = self.await_split_reports(pin!(result)).await?;
 
-        if let Ok(Some(Version { value, .. })) = &mut found {
+        if let Ok(Some(Ok(Version { value, .. }))) = &mut found {
             *value = reservation.resize_and_attach(std::mem::take(value));
         }
         Ok(found)
+    }
+
+    /// Reads `keys`. The caller must attach the reservation, if there is one, to its response.
+    async fn find_values(
+        &self,
+        context: Option<Context>,
+        version: u64,
+        keys: &Arc<Vec<Bytes>>,
+    ) -> TxnResult<(Vec<FoundKey>, Option<Reservation>)> {
+        // Clients divide a batch by region, so most batches of scattered keys have one key. Like a
+        // get, such a batch needs no budget.
+        if let [key] = &keys[..] {
+            let with_key = |found: KeyResult| found.map(|it| vec![(key.clone(), it)]);
+            let found = self.find_value(context.as_ref(), version, key).await?;
+            return Ok(found.map(|found| (with_key(found).unwrap_or_default(), None)));
+        }
+
+        let target = ReadTarget::Keys(keys);
+        let keys = Arc::clone(keys);
+        let result = self.read_as_of(context, version, target, move |_, read, snapshot, _| {
+            read.batch_get(snapshot, &keys)
+        });
+        let (found, reservation) = self.await_split_reports(pin!(result)).await?;
+        Ok(found.map(|found| (found, Some(reservation))))
     }
 
     pub(crate) async fn kv_batch_get(&self, mut request: BatchGetRequest) -> BatchGetResponse {
@@ -172,20 +208,13 @@ impl KvService {
         }
 
         let keys = Arc::new(without_oversized(request.keys));
-        let target = ReadTarget::Keys(&keys);
-        let keys_to_read = Arc::clone(&keys);
         let region_id = region_of(request.context.as_ref());
         let wants_details = wants_details(request.context.as_ref());
         let drops_deadlines = would_drop_deadlines(request.context.as_ref());
-        let result = self.read_as_of(
-            request.context,
-            request.version,
-            target,
-            move |_, read, snapshot, _| read.batch_get(snapshot, &keys_to_read),
-        );
-        let (found, reservation) = match self.await_split_reports(pin!(result)).await {
-            Ok((Ok(found), reservation)) => (found, reservation),
-            Ok((Err(error), _)) => return BatchGetResponse::from_key_error(error),
+        let found = self.find_values(request.context, request.version, &keys).await;
+        let (found, reservation) = match found {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) => return BatchGetResponse::from_key_error(error),
             Err(error) => return BatchGetResponse::failed(&error),
         };
 
@@ -205,7 +234,9 @@ impl KvService {
         let sample = |random| sample_batch(keys.iter(), served, random);
         self.storage().count_txn_read(region_id, served, sample);
 
-        attach_reservation(&mut pairs, reservation);
+        if let Some(reservation) = reservation {
+            attach_reservation(&mut pairs, reservation);
+        }
         BatchGetResponse { pairs, exec_details_v2, ..BatchGetResponse::default() }
     }
 
@@ -853,6 +884,14 @@ impl KvService {
 /// Returns the region that a request is addressed to.
 pub(super) fn region_of(context: Option<&Context>) -> RegionId {
     RegionId(context.map_or(0, |context| context.region_id))
+}
+
+/// Reads one key. A batch get reports the key's own error in its pair, apart from the request's.
+fn find_key(read: &Read<'_>, snapshot: &dyn Snapshot, key: &Bytes) -> txn::Result<KeyResult> {
+    match read.find(snapshot, key) {
+        Err(txn::Error::Key(error)) => Ok(Some(Err(error))),
+        found => Ok(found?.map(Ok)),
+    }
 }
 
 /// Returns the options of a read at `version`, or of its repetition at `now`.
