@@ -28,3 +28,13 @@ pub(crate) fn prefetch<T: ?Sized>(value: &T) {
         }
     }
 }
+
+/// Like [`prefetch`], for a block of an SST that is about to be scanned.
+pub(crate) fn prefetch_block(block: &[u8]) {
+    /// A larger block mostly consists of a value that the scan may not read.
+    const BYTES_MAX: usize = 16 << 10;
+
+    for byte in block.iter().take(BYTES_MAX).step_by(LINE_BYTES) {
+        prefetch(byte);
+    }
+}

@@ -10,7 +10,7 @@ use super::{
     sorted::{Cursor, SortedBlock},
 };
 use crate::{
-    Direction, Error, Result, Visitor,
+    Direction, Error, Result, Visitor, cpu_cache,
     lsm::table::{Entry, ScanOptions},
 };
 
@@ -105,6 +105,11 @@ impl Entries {
             let [data] = self.sst.handles(&target.value)?;
             match self.readahead.block(&self.sst, data, self.options) {
                 Ok(block) => {
+                    // Each entry's position depends on the previous entry, so a scan of a cached
+                    // block would wait for one CPU cache miss after another.
+                    if self.data.is_some() && self.options.uses_cache() {
+                        cpu_cache::prefetch_block(&block);
+                    }
                     self.last_key = target.key.user_key.into();
                     return Ok(Some(block));
                 }
