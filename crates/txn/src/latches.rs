@@ -7,10 +7,13 @@
 //! Each key has a FIFO queue, and a command joins the queues of all its keys atomically. Any two
 //! commands therefore appear in the same order in every queue they share, which rules out
 //! deadlocks.
+//!
+//! As in TiKV, a queue belongs to the hash of a key, so the table neither holds nor compares keys. A
+//! collision only makes a command wait for an unrelated one.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
-    hash::{BuildHasher, Hasher, RandomState},
+    collections::{BTreeMap, BTreeSet, VecDeque, hash_map::Entry},
+    hash::{BuildHasher as _, RandomState},
 };
 
 use rustc_hash::FxHashMap;
@@ -21,8 +24,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// latches are released.
 #[derive(Debug, Default)]
 pub struct Latches {
-    /// For each key, the command that holds the latch and the commands that are waiting.
-    queues: HashMap<Bytes, (u64, VecDeque<u64>), KeyHasher>,
+    hasher: KeyHasher,
+    /// For each key's hash, the command that holds the latch and the commands that are waiting.
+    queues: FxHashMap<u64, (u64, VecDeque<u64>)>,
     /// For each command, its keys and the number of latches that it is still waiting for.
     commands: FxHashMap<u64, (Vec<Bytes>, usize)>,
 }
@@ -38,18 +42,19 @@ impl Latches {
     ///
     /// Returns true if all latches were acquired. Otherwise the command is queued, and a later
     /// [`release`](Latches::release) returns its ID once the command holds all its latches.
-    pub fn acquire(&mut self, id: u64, mut keys: Vec<Bytes>) -> bool {
+    pub fn acquire(&mut self, id: u64, keys: Vec<Bytes>) -> bool {
         debug_assert!(
             !self.commands.contains_key(&id),
             "command {id} already holds or awaits latches"
         );
-        keys.sort_unstable();
-        keys.dedup();
 
         let mut missing = 0;
         for key in &keys {
-            let (holder, waiting) = self.queues.entry(key.clone()).or_insert((id, VecDeque::new()));
-            if *holder != id {
+            let (holder, waiting) =
+                self.queues.entry(self.hasher.hash(key)).or_insert((id, VecDeque::new()));
+
+            // A command that joined a queue twice would wait for itself.
+            if *holder != id && waiting.back() != Some(&id) {
                 waiting.push_back(id);
                 missing += 1;
             }
@@ -64,8 +69,10 @@ impl Latches {
         let Some((keys, _)) = self.commands.remove(&id) else { return Vec::new() };
 
         let mut ready = Vec::new();
-        for key in keys {
-            let Entry::Occupied(mut queue) = self.queues.entry(key) else { continue };
+        for key in &keys {
+            let Entry::Occupied(mut queue) = self.queues.entry(self.hasher.hash(key)) else {
+                continue;
+            };
             let (holder, waiting) = queue.get_mut();
             if *holder != id {
                 waiting.retain(|&other| other != id);
@@ -97,9 +104,10 @@ impl Latches {
 
     /// Returns the keys in `range` whose latches are held.
     pub fn held_in(&self, range: &KeyRange) -> Vec<Bytes> {
-        let mut keys: Vec<_> =
-            self.queues.keys().filter(|key| range.contains(key)).cloned().collect();
+        let requested = self.commands.values().flat_map(|(keys, _)| keys);
+        let mut keys: Vec<_> = requested.filter(|key| range.contains(key)).cloned().collect();
         keys.sort_unstable();
+        keys.dedup();
         keys
     }
 
@@ -120,7 +128,8 @@ impl Latches {
 
     /// Returns true if a command that holds all its latches holds the latch of `key`.
     pub fn is_in_use(&self, key: &[u8]) -> bool {
-        self.queues.get(key).is_some_and(|(holder, _)| self.missing(*holder) == Some(0))
+        let queue = self.queues.get(&self.hasher.hash(key));
+        queue.is_some_and(|(holder, _)| self.missing(*holder) == Some(0))
     }
 
     /// Checks that the queues match the commands, and that at least one command can run. Returns a
@@ -129,8 +138,9 @@ impl Latches {
         let mut requested = 0;
         for (id, (keys, missing)) in BTreeMap::from_iter(&self.commands) {
             let mut awaited = 0;
-            for key in keys {
-                match self.queues.get(key) {
+            let mut hashes = BTreeSet::new();
+            for key in keys.iter().filter(|key| hashes.insert(self.hasher.hash(key))) {
+                match self.queues.get(&self.hasher.hash(key)) {
                     Some((holder, _)) if holder == id => {}
                     Some((_, waiting)) if waiting.contains(id) => awaited += 1,
                     _ => return Err(format!("command {id} is not queued for latch {key:?}")),
@@ -139,7 +149,7 @@ impl Latches {
             if awaited != *missing {
                 return Err(format!("command {id} awaits {awaited} latches, but counts {missing}"));
             }
-            requested += keys.len();
+            requested += hashes.len();
         }
 
         // Each request has an entry, so any further entry is one that no command will release.
@@ -156,9 +166,8 @@ impl Latches {
     }
 }
 
-/// Hashes keys faster than SipHash. Its random seed makes it hard for a client to choose colliding
-/// keys, and affects no result.
-#[derive(Clone, Copy, Debug)]
+/// Hashes keys to 64 bits. Its random seed makes it hard for a client to choose colliding keys.
+#[derive(Debug)]
 struct KeyHasher(u64);
 
 impl Default for KeyHasher {
@@ -167,24 +176,9 @@ impl Default for KeyHasher {
     }
 }
 
-impl BuildHasher for KeyHasher {
-    type Hasher = KeyHasher;
-
-    fn build_hasher(&self) -> KeyHasher {
-        *self
-    }
-}
-
-impl Hasher for KeyHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = xxh3_64_with_seed(bytes, self.0);
-    }
-
-    /// Skips the length of a key, which XXH3 already includes.
-    fn write_usize(&mut self, _: usize) {}
-
-    fn finish(&self) -> u64 {
-        self.0
+impl KeyHasher {
+    fn hash(&self, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.0)
     }
 }
 
@@ -211,6 +205,20 @@ mod tests {
         assert_eq!(latches.release(2), [3]);
         assert_eq!(latches.release(3), []);
         assert!(latches.is_empty());
+    }
+
+    #[test]
+    fn repeated_key_joins_its_queue_once() {
+        let mut latches = Latches::new();
+        assert!(latches.acquire(1, keys(&["a", "a"])));
+        assert!(!latches.acquire(2, keys(&["a", "b", "a"])));
+        assert!(!latches.acquire(3, keys(&["a"])));
+        assert_eq!(latches.check_invariants(), Ok(()));
+        assert_eq!(latches.held_in(&KeyRange::new("a", "b")), ["a"]);
+
+        assert_eq!(latches.release(1), [2]);
+        assert_eq!(latches.release(2), [3]);
+        assert_eq!(latches.check_invariants(), Ok(()));
     }
 
     #[test]
@@ -253,7 +261,7 @@ mod tests {
             latches.commands.retain(|id, _| *id == 1)
         });
         assert_finds("deadlocked", |latches| {
-            latches.queues.insert("b".into(), (2, [1].into()));
+            latches.queues.insert(latches.hasher.hash(b"b"), (2, [1].into()));
             for (_, missing) in latches.commands.values_mut() {
                 *missing = 1;
             }
