@@ -175,7 +175,7 @@ pub trait Command {
 fn distinct(keys: &[Bytes]) -> impl Iterator<Item = Key> {
     let is_distinct = keys.is_sorted_by(|a, b| a < b);
     let mut seen = BTreeSet::new();
-    keys.iter().filter(move |&key| is_distinct || seen.insert(key)).map(|key| Key::new(key.clone()))
+    Key::each(keys.iter()).filter(move |key| is_distinct || seen.insert(key.user().clone()))
 }
 
 /// Returns the total size in bytes of one commit or rollback record for each of `keys`.

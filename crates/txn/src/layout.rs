@@ -22,6 +22,23 @@ impl Key {
         Key { encoded: key::encode(&user), user }
     }
 
+    /// Encodes user keys into one shared buffer, which saves two allocations per key.
+    pub(crate) fn each<'a>(
+        users: impl Iterator<Item = &'a Bytes> + Clone,
+    ) -> impl Iterator<Item = Key> {
+        let encoded_len = |user: &Bytes| key::encoded_len(user.len());
+        let mut buffer = Vec::with_capacity(users.clone().map(encoded_len).sum());
+        for user in users.clone() {
+            key::encode_into(user, &mut buffer);
+        }
+
+        let mut buffer = Bytes::from(buffer);
+        users.map(move |user| Key {
+            encoded: buffer.split_to(encoded_len(user)),
+            user: user.clone(),
+        })
+    }
+
     /// Returns the unencoded user key, as it appears in requests and responses.
     pub fn user(&self) -> &Bytes {
         &self.user
@@ -85,6 +102,12 @@ mod tests {
         assert!(a.encoded() < &a.at(TimeStamp::MAX));
         assert_eq!(split_version(&a.at(TimeStamp(7))), Some((&a.encoded()[..], TimeStamp(7))));
         assert_eq!(split_version(b"short"), None);
+    }
+
+    #[test]
+    fn keys_in_a_shared_buffer_equal_separate_keys() {
+        let users = ["", "a", "12345678", "123456789"].map(Bytes::from);
+        assert_eq!(Vec::from_iter(Key::each(users.iter())), users.map(Key::new));
     }
 
     #[test]

@@ -395,7 +395,7 @@ impl<'a> Attempt<'a> {
 
         self.is_batch = last_index.is_empty() && self.may_share_memory_lock();
 
-        let keys: Vec<Key> = mutations.iter().map(|it| Key::new(it.key.clone())).collect();
+        let keys: Vec<Key> = Key::each(mutations.iter().map(|mutation| &mutation.key)).collect();
         if !self.request.is_pessimistic() {
             self.reader.prefetch(&keys);
         }
