@@ -79,6 +79,29 @@ async fn reads_return_commit_ts_on_request() {
 }
 
 #[tokio::test]
+async fn batch_of_one_key_has_the_same_pairs_as_a_longer_batch() {
+    let server = cluster(ApiMode::V1).await;
+    let mut txn = txn_at(&server, b"a").await;
+    txn.put(10, 20, &["found"], "1").await;
+    assert_eq!(txn.prewrite(30, vec![mutation(Op::Put, "locked", "2")]).await, []);
+
+    let mut get = async |keys: &[&'static str]| {
+        let batch = kvrpcpb::BatchGetRequest {
+            context: Some(txn.context.clone()),
+            keys: keys.iter().map(|key| (*key).into()).collect(),
+            version: 50,
+            need_commit_ts: true,
+        };
+        txn.client.kv_batch_get(batch).await.unwrap().into_inner()
+    };
+    for (key, pairs) in [("found", 1), ("locked", 1), ("missing", 0)] {
+        let alone = get(&[key]).await;
+        assert_eq!((&alone.error, alone.pairs.len()), (&None, pairs), "{key}");
+        assert_eq!(alone.pairs, get(&[key, "other"]).await.pairs);
+    }
+}
+
+#[tokio::test]
 async fn mismatched_cluster_id_aborts_request() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = txn_at(&server, b"a").await;
