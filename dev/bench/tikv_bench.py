@@ -62,7 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--results", type=Path, required=True, help="the directory for results and logs")
     add("--sections", type=sections, help=f"measure these, also again: {','.join(SECTIONS)}")
     add("--rounds", type=int, default=3)
-    add("--seconds", type=float, default=3, help="the duration of one measurement")
+    add("--seconds", type=float, default=2, help="the duration of one measurement")
     add("--quota", type=float, default=0.5, help="the cores of a cluster, or 0 for no limit")
     add("--scale-down", type=int, default=1, help="divide the sizes by this factor, for a trial")
 

@@ -47,6 +47,9 @@ def common_settings(shape: Shape) -> tuple[dict[str, Any], dict[str, Any]]:
 class TinykvCluster(Cluster):
     sst_pattern = "store-1/engine/tables/*/*"
 
+    # An idle store flushes after 5 s, and starts further compactions after 10 s.
+    quiet_seconds = 12
+
     def __init__(self, programs: list[Path], folder: Path, shape: Shape) -> None:
         scheduler, store = common_settings(shape)
         settings = scheduler | store
@@ -65,6 +68,7 @@ class TikvCluster(Cluster):
     """One PD and its stores. TiKV has no setting for durability: it always fsyncs its Raft log."""
 
     sst_pattern = "db/*.sst"
+    quiet_seconds = 3
 
     def __init__(self, programs: list[Path], folder: Path, shape: Shape) -> None:
         tikv, pd = programs
@@ -156,6 +160,8 @@ class Side:
         self.nodes = [*self.cluster.schedulers.values(), *self.cluster.stores]
         self.idle_cores = 0.0
         self.ssts_seen: set[Path] = set()
+        self.sst_sizes: dict[Path, int] = {}
+        self.active_at = time.monotonic()
 
     def usage(self) -> Usage:
         cpu = sum(cpu_seconds(self.pid(node)) for node in self.nodes)
@@ -180,6 +186,17 @@ class Side:
 
     def ssts(self, store: Node) -> set[Path]:
         return set((self.folder / store.name).glob(self.cluster.sst_pattern))
+
+    def watch_ssts(self) -> None:
+        """Notes the SSTs, and the time of their last change."""
+        sizes = {}
+        for store in self.cluster.stores:
+            for sst in self.ssts(store):
+                with contextlib.suppress(FileNotFoundError):
+                    sizes[sst] = sst.stat().st_size
+        self.ssts_seen.update(sizes)
+        if sizes != self.sst_sizes:
+            self.sst_sizes, self.active_at = sizes, time.monotonic()
 
     @contextlib.contextmanager
     def cpu_quota(self, cores: float) -> Iterator[None]:
@@ -264,11 +281,13 @@ class Side:
             urllib.request.urlopen(request, timeout=10).close()
 
 
-def poll(sides: list[Side], is_done: Callable[[Side], bool], seconds: float) -> list[Side]:
+def poll(
+    sides: list[Side], is_done: Callable[[Side], bool], seconds: float, interval: float = 2
+) -> list[Side]:
     """Returns the sides that are not done in time."""
     deadline = time.monotonic() + seconds
     while (sides := [it for it in sides if not is_done(it)]) and time.monotonic() < deadline:
-        time.sleep(2)
+        time.sleep(interval)
     return sides
 
 

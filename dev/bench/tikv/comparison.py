@@ -3,6 +3,8 @@
 import argparse
 import contextlib
 import json
+import math
+import os
 import shutil
 import statistics
 import subprocess
@@ -18,9 +20,6 @@ from tikv.clusters import Product, Shape, Side, Usage, poll
 
 # The time that a cluster gets to split, to move its leaders or to finish its compactions.
 PATIENCE_SECONDS = 120
-
-# A cluster that writes less than this per second runs no flush or compaction.
-QUIET_BYTES = 512 << 10
 
 
 class Sample(NamedTuple):
@@ -94,9 +93,15 @@ class Comparison:
             self.sides.append(side)
         for side in self.sides:
             side.cluster.until_replicated()
-        self.stack.enter_context(self.every(1, self.watch_ssts))
+        self.stack.enter_context(self.every(0.5, self.watch_ssts))
+        self.measure_idle()
 
-        windows = [self.observe(1) for _ in range(3)]
+    def measure_idle(self) -> None:
+        windows = []
+        for _ in range(3):
+            starts = self.usages()
+            time.sleep(1)
+            windows.append(self.usages_since(starts))
         for side, usages in zip(self.sides, zip(*windows, strict=True), strict=True):
             side.idle_cores = min(usage.cpu_seconds / usage.seconds for usage in usages)
 
@@ -137,12 +142,14 @@ class Comparison:
 
         def timed(side: Side, part: int) -> float:
             seconds = write(side, part)
-            self.settle()
+            side.active_at = time.monotonic()
+            self.settle(quiet_seconds_max=1)
             return seconds
 
-        starts = [side.usage() for side in self.sides]
+        starts = self.usages()
         times = self.interleave(timed, parts)
-        usages = [side.usage().since(it) for side, it in zip(self.sides, starts, strict=True)]
+        self.settle()
+        usages = self.usages_since(starts)
         samples = [[Sample(1, 1 / sum(t), it, {})] for t, it in zip(times, usages, strict=True)]
         self.record(row, samples, writes=True)
 
@@ -228,21 +235,36 @@ class Comparison:
         """Checks a premise about sizes, which a trial does not claim."""
         self.require(holds or self.args.scale_down > 1, violation)
 
-    def observe(self, seconds: float) -> list[Usage]:
-        starts = [side.usage() for side in self.sides]
-        time.sleep(seconds)
-        return [side.usage().since(it) for side, it in zip(self.sides, starts, strict=True)]
+    def usages(self) -> list[Usage]:
+        return [side.usage() for side in self.sides]
 
-    def settle(self) -> None:
-        """Waits for the flushes and compactions of both sides."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while any(usage.written_bytes > QUIET_BYTES for usage in self.observe(1)):
-            if not self.require(time.monotonic() < deadline, "a cluster keeps writing when idle"):
-                return
+    def usages_since(self, starts: list[Usage]) -> list[Usage]:
+        return [now.since(then) for now, then in zip(self.usages(), starts, strict=True)]
+
+    def settle(self, quiet_seconds_max: float = math.inf) -> None:
+        """Waits for the flushes and compactions of both sides, including the deferred ones."""
+
+        def is_quiet(side: Side) -> bool:
+            seconds = min(self.scaled(side.cluster.quiet_seconds, 1), quiet_seconds_max)
+            return time.monotonic() - side.active_at > seconds
+
+        for side in poll(self.sides, is_quiet, PATIENCE_SECONDS, interval=0.1):
+            self.require(False, f"{side.name} keeps compacting when it is idle")
+
+    def keep_cached(self) -> None:
+        """Keeps reading the SSTs, because some virtual machines evict idle pages within seconds."""
+
+        def read_all() -> None:
+            with open(os.devnull, "wb") as sink:
+                for sst, size in [it for side in self.sides for it in side.sst_sizes.items()]:
+                    with contextlib.suppress(FileNotFoundError), sst.open("rb") as file:
+                        os.sendfile(sink.fileno(), file.fileno(), 0, size)
+
+        self.stack.enter_context(self.every(3, read_all))
 
     def watch_ssts(self) -> None:
         for side in self.sides:
-            side.ssts_seen.update(*map(side.ssts, side.cluster.stores))
+            side.watch_ssts()
 
     @contextlib.contextmanager
     def every(self, seconds: float, action: Callable[[], None]) -> Iterator[None]:

@@ -5,7 +5,6 @@ import signal
 import statistics
 import subprocess
 import time
-from pathlib import Path
 from typing import NamedTuple
 
 import overwrite_bench
@@ -26,8 +25,8 @@ OPERATIONS = {
 }
 TRANSACTIONS = ["get", "get_10", "put", "put_10", "transfer", "transfer_2pc"]
 
-# With 256-byte values, a load and an overwrite fill the write buffer about ten times.
-KEYS = 500_000
+# With 256-byte values, a load and an overwrite fill the write buffer at least six times.
+KEYS = 300_000
 
 # The sections about latency and faults need only enough keys to avoid conflicts.
 FEW_KEYS = 50_000
@@ -67,19 +66,23 @@ def regions(c: Comparison) -> None:
 
 
 def large_values(c: Comparison) -> None:
-    cached(c, Data("txn", c.scaled(12_000, 300), value_bytes=16 << 10), ["get", "put"])
+    cached(c, Data("txn", c.scaled(8000, 300), value_bytes=16 << 10), ["get", "put"])
 
 
 def cached(c: Comparison, data: Data, operations: list[str]) -> None:
     """Loads the data, overwrites it, and then runs the operations under the CPU quota."""
     c.start(Shape())
+    c.keep_cached()
     split(c, data)
     fill(c, "load", data.fill("ascending"))
     fill(c, "overwrite", data.fill("scattered"))
 
     with c.limited(c.args.quota):
         for operation in operations:
-            measure(c, operation, data.run(operation))
+            samples = measure(c, operation, data.run(operation))
+            if operation == "get":
+                read = max(disk_reads(c, samples))
+                c.require(read < 512, f"cached gets read {read:.0f} bytes each from disk")
     c.require_regions(data.regions)
     c.require_ssts(compacted=True)
 
@@ -87,25 +90,23 @@ def cached(c: Comparison, data: Data, operations: list[str]) -> None:
 def cold(c: Comparison) -> None:
     """The data exceeds a store's memory limit, and keeps leaving the page cache."""
     shape = Shape(memory_mib=512)
-    data = Data("txn", c.scaled(160_000, 1000), value_bytes=4096)
+    data = Data("txn", c.scaled(150_000, 1000), value_bytes=4096)
     c.start(shape)
     load(c, data)
 
-    def ssts(side: Side) -> list[Path]:
-        return [sst for store in side.cluster.stores for sst in side.ssts(store)]
-
     for side in c.sides:
-        mib = sum(sst.stat().st_size for sst in ssts(side)) // shape.stores >> 20
+        mib = sum(side.sst_sizes.values()) // shape.stores >> 20
         c.require_at_full_scale(mib > shape.memory_mib, f"{side.name} has only {mib} MiB per store")
 
-    with c.every(0.2, lambda: evict(ssts(c.sides[0]) + ssts(c.sides[1]))), c.limited(c.args.quota):
+    def evict_ssts() -> None:
+        evict(sst for side in c.sides for sst in side.sst_sizes)
+
+    evict_ssts()
+    with c.every(0.2, evict_ssts), c.limited(c.args.quota):
         for operation in ["get", "transfer"]:
-            samples = measure(c, operation, data.run(operation))
-            for side, rounds in zip(c.sides, samples, strict=True):
-                read = statistics.median(c.costs(side, it)["read"] for it in rounds)
-                text = f"{operation}: {side.name} read {read:.0f} bytes from disk per operation"
-                print(f"{c.name}.{text}", flush=True)
-                c.require_at_full_scale(read >= data.value_bytes / 4, text)
+            read = min(disk_reads(c, measure(c, operation, data.run(operation))))
+            text = f"{operation}: an operation read only {read:.0f} bytes from disk"
+            c.require_at_full_scale(read >= data.value_bytes / 4, text)
     c.require_regions(1)
 
 
@@ -124,6 +125,7 @@ def distance(c: Comparison) -> None:
 
     data = few_keys(c)
     c.start(Shape(), advertise_proxy)
+    c.keep_cached()
     load(c, data)
 
     # With more clients, the machine's CPU would limit them instead of the round trip.
@@ -157,11 +159,12 @@ def disk(c: Comparison) -> None:
     for it in disks.values():
         c.stack.enter_context(it.limited(*limits))
 
+    for side in c.sides:
+        side.ssts_seen.clear()
+
     # The first phase is a burst, whose compactions come later.
-    for seconds in (c.scaled(40, 1), c.scaled(110, 2)):
+    for seconds in (c.scaled(30, 1), c.scaled(90, 2)):
         flags = f"{data.run('put')} -clients {overwrite_bench.CLIENTS} -duration {seconds}s"
-        for side in c.sides:
-            side.ssts_seen.clear()
         busy_before = [it.busy_seconds() for it in disks.values()]
         clients = [Traffic(c, side, flags).begin() for side in c.sides]
         samples = [client.sample() for client in clients]
@@ -183,12 +186,13 @@ def surge(c: Comparison) -> None:
     """Each product gets transfers at twice its own capacity."""
     data = few_keys(c)
     c.start(Shape())
+    c.keep_cached()
     load(c, data)
 
     def overload(side: Side, _: int) -> dict[str, float]:
         # Few clients would form small batches, and so understate the capacity.
         capacity = c.traffic(side, f"{data.run('transfer')} -clients 256 {timing(c)}").rate
-        flags = f"{data.run('transfer')} -surge {capacity} -duration {c.args.seconds}s"
+        flags = f"{data.run('transfer')} -surge {capacity} -duration {1.5 * c.args.seconds}s"
         if not capacity:
             raise RuntimeError(f"no transfer succeeded on {side.name}")
         return Traffic(c, side, flags).report() | {"capacity": capacity}
@@ -213,6 +217,7 @@ def faults(c: Comparison) -> None:
     """Both products serve a light load of transfers at once, and suffer the same fault."""
     data = few_keys(c)
     c.start(Shape())
+    c.keep_cached()
     load(c, data)
 
     def transfers(seconds: int) -> list[Traffic]:
@@ -278,6 +283,7 @@ def load(c: Comparison, data: Data) -> None:
     split(c, data)
     for client in [Traffic(c, side, data.fill("ascending")) for side in c.sides]:
         client.report()
+        client.side.active_at = time.monotonic()
     c.settle()
 
 
@@ -287,6 +293,12 @@ def fill(c: Comparison, row: str, flags: str) -> None:
         return sample.operations / sample.rate
 
     c.bulk(row, write, c.args.rounds)
+
+
+def disk_reads(c: Comparison, samples: list[list[Sample]]) -> list[float]:
+    """Returns the bytes per operation that each side has read from disk."""
+    pairs = zip(c.sides, samples, strict=True)
+    return [statistics.median(c.costs(side, it)["read"] for it in rounds) for side, rounds in pairs]
 
 
 def timing(c: Comparison) -> str:

@@ -8,8 +8,8 @@ from tidb import Tidb
 from tikv.clusters import Shape, Side
 from tikv.comparison import Comparison, Sample
 
-ROWS = 400_000
-ROWS_PER_INSERT = 20_000
+ROWS = 250_000
+ROWS_PER_INSERT = 25_000
 
 # A query runs several times per call of `mysql`, whose start would otherwise count for much.
 REPEATS = 3
@@ -72,13 +72,18 @@ class Databases:
         options = ["--create-secondary=off", "prepare"]
         for process in [self.sysbench(side, "common", *options) for side in c.sides]:
             output_of(process)
+        for side in c.sides:
+            side.active_at = time.monotonic()
         c.settle()
+
+        # TiDB's background requests belong to the idle cost.
+        c.measure_idle()
 
         firsts = range(0, self.rows, ROWS_PER_INSERT)
         inserts = [INSERT.format(first, first + ROWS_PER_INSERT) for first in firsts]
         self.bulk("insert_select", inserts, min(c.args.rounds, len(inserts)))
         self.bulk("add_index", ["CREATE INDEX k_1 ON sbtest1 (k);"], 1)
-        self.bulk("analyze", ["ANALYZE TABLE facts ALL COLUMNS;"], 1)
+        self.query("analyze", "ANALYZE TABLE facts ALL COLUMNS;", repeats=1)
         for server in self.servers.values():
             server.run("ANALYZE TABLE sbtest1")
             count = int(server.run(QUERIES["count"]))
@@ -93,14 +98,14 @@ class Databases:
 
         self.c.bulk(row, run, parts)
 
-    def query(self, row: str) -> None:
+    def query(self, row: str, text: str, repeats: int) -> None:
         results = set()
 
         def run(side: Side, _: int) -> Sample:
             start = side.usage()
-            results.add(self.servers[side].run(QUERIES[row] * REPEATS))
+            results.add(self.servers[side].run(text * repeats))
             usage = side.usage().since(start)
-            return Sample(REPEATS, REPEATS / usage.seconds, usage, {})
+            return Sample(repeats, repeats / usage.seconds, usage, {})
 
         self.c.record(row, self.c.interleave(run), writes=False)
         self.c.require(len(results) == 1, f"{row}: the results differ: {results}")
@@ -124,10 +129,11 @@ class Databases:
 
 def sql(c: Comparison) -> None:
     c.start(Shape())
+    c.keep_cached()
     databases = Databases(c)
     databases.load()
-    for row in QUERIES:
-        databases.query(row)
+    for row, text in QUERIES.items():
+        databases.query(row, text, REPEATS)
     with c.limited(c.args.quota):
         for test in SYSBENCH:
             databases.transactions(test)
