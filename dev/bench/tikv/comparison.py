@@ -46,7 +46,7 @@ class Traffic:
         raise RuntimeError(f"the client of {self.side.name} exited with {self.process.wait()}")
 
     def begin(self) -> Traffic:
-        """Waits until the client has connected and loaded its routes."""
+        """Waits for the end of the warm-up."""
         self.read_until("measuring")
         self.start = self.side.usage()
         return self
@@ -193,7 +193,7 @@ class Comparison:
             "written": usage.written_bytes / operations,
             "read": usage.read_bytes / operations,
             "throughput": sample.rate,
-            "cores": usage.cpu_seconds / operations * sample.rate,
+            "cores": usage.cpu_seconds / usage.seconds,
         }
 
     def record_values(self, row: str, values: list[float]) -> None:

@@ -112,7 +112,7 @@ def cold(c: Comparison) -> None:
 
 def distance(c: Comparison) -> None:
     """Clients and other stores reach each store through a proxy that delays them."""
-    routes = []
+    proxies = []
 
     def advertise_proxy(side: Side) -> None:
         for store in side.cluster.stores:
@@ -121,7 +121,7 @@ def distance(c: Comparison) -> None:
             ":".join(flag(store, name).split(":")[1] for name in ("--advertise-addr", "--addr"))
             for store in side.cluster.stores
         ]
-        routes.append(c.spawn([c.args.go_bench, "delay", *ports], stdin=subprocess.PIPE))
+        proxies.append(c.spawn([c.args.go_bench, "delay", *ports], stdin=subprocess.PIPE))
 
     data = few_keys(c)
     c.start(Shape(), advertise_proxy)
@@ -130,7 +130,7 @@ def distance(c: Comparison) -> None:
 
     # With more clients, the machine's CPU would limit them instead of the round trip.
     for milliseconds, clients in [(2, 16), (40, 64)]:
-        for proxy in routes:
+        for proxy in proxies:
             print(f"{milliseconds}ms", file=proxy.stdin, flush=True)
         for operation in ["get", "put", "transfer"]:
             row = f"{operation}_{milliseconds}ms"
@@ -302,7 +302,7 @@ def disk_reads(c: Comparison, samples: list[list[Sample]]) -> list[float]:
 
 
 def timing(c: Comparison) -> str:
-    return f"-warmup {c.args.seconds / 6:f}s -duration {c.args.seconds}s"
+    return f"-warmup {c.args.seconds / 10:f}s -duration {c.args.seconds}s"
 
 
 def measure(c: Comparison, row: str, flags: str) -> list[list[Sample]]:

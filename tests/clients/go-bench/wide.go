@@ -10,6 +10,7 @@ import (
 	"strconv"
 
 	"github.com/tikv/client-go/v2/txnkv"
+	txnkvtxn "github.com/tikv/client-go/v2/txnkv/transaction"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -19,6 +20,8 @@ type shape struct {
 	reads, writes bool
 	twoPhase      bool
 	source        string
+	// background is called around the work that client-go does after a commit has returned.
+	background txnkvtxn.LifecycleHooks
 }
 
 func (s shape) workload(name string) workload {
@@ -58,6 +61,7 @@ func (s shape) run(ctx context.Context, client *txnkv.Client, keys [][]byte) err
 	txn.SetEnableAsyncCommit(!s.twoPhase)
 	txn.SetEnable1PC(!s.twoPhase)
 	txn.SetRequestSourceType(s.source)
+	txn.SetBackgroundGoroutineLifecycleHooks(s.background)
 
 	if s.reads && len(keys) == 1 {
 		entry, err := txn.Get(ctx, keys[0])
