@@ -7,7 +7,7 @@ use types::{Bytes, KeyRange};
 use super::{
     Sst, keys_around,
     readahead::Readahead,
-    sorted::{Cursor, SortedBlock},
+    sorted::{Cursor, Puts, SortedBlock},
 };
 use crate::{
     Direction, Error, Result, Visitor, cpu_cache,
@@ -22,8 +22,10 @@ pub(in crate::lsm) struct Entries {
     options: ScanOptions,
     partitions: Targets,
     blocks: Option<Targets>,
+    /// The unread entries of the current data block are in one of these two cursors.
+    puts: Option<Puts>,
     data: Option<Cursor>,
-    /// The last key of the block in `data`.
+    /// The last key of the current data block. It is empty before the first block.
     last_key: Bytes,
     key_buffer: Vec<u8>,
     readahead: Readahead,
@@ -43,6 +45,7 @@ impl Entries {
             options,
             partitions,
             blocks: None,
+            puts: None,
             data: None,
             last_key: Bytes::new(),
             key_buffer: Vec::new(),
@@ -53,18 +56,11 @@ impl Entries {
     pub(in crate::lsm) fn next(&mut self) -> Result<Option<Entry>> {
         let ScanOptions { direction, since, .. } = self.options;
         loop {
-            if let Some(data) = &mut self.data
-                && let Some(entry) = data.next(direction, since)
-            {
-                return Ok(Some(entry));
+            let entry = self.visit_puts(None, |_, _| false);
+            let entry = entry.or_else(|| self.data.as_mut()?.next(direction, since));
+            if entry.is_some() || !self.open_next_block()? {
+                return Ok(entry);
             }
-
-            let Some(block) = self.next_data_block()? else { return Ok(None) };
-            let mut data = SortedBlock::new(block).cursor();
-            if self.data.is_none() {
-                data.seek_data(&self.range, direction);
-            }
-            self.data = Some(data);
         }
     }
 
@@ -74,20 +70,53 @@ impl Entries {
         end: &[u8],
         visitor: &mut Visitor<'_>,
     ) -> Result<Option<Entry>> {
-        let data = self.data.as_mut().expect("the scan must have returned an entry");
-        let end_in_block = Some(end).filter(|end| self.last_key >= *end);
-        if let Some(entry) = data.visit(end_in_block, &mut self.key_buffer, visitor) {
-            return Ok(Some(entry));
-        }
-
-        while let Some(block) = self.next_data_block()? {
-            let end_in_block = Some(end).filter(|end| self.last_key >= *end);
-            let block = SortedBlock::new(block);
-            if let Some(rest) = block.visit(end_in_block, &mut self.key_buffer, visitor) {
-                return Ok(self.data.insert(rest).next(Direction::Forward, 0));
+        loop {
+            let end = Some(end).filter(|end| self.last_key >= *end);
+            let entry = self.visit_puts(end, &mut *visitor);
+            let entry =
+                entry.or_else(|| self.data.as_mut()?.visit(end, &mut self.key_buffer, visitor));
+            if entry.is_some() || !self.open_next_block()? {
+                return Ok(entry);
             }
         }
-        Ok(None)
+    }
+
+    /// Calls [`Puts::visit`]. After the last put, leaves the rest of the block to `data`.
+    #[inline]
+    fn visit_puts(
+        &mut self,
+        end: Option<&[u8]>,
+        visitor: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Option<Entry> {
+        let entry = self.puts.as_mut()?.visit(end, &mut self.key_buffer, visitor);
+        if entry.is_none() {
+            self.data = self.puts.take().and_then(Puts::remainder);
+        }
+        entry
+    }
+
+    /// Moves to the next data block. Returns false if there is none.
+    fn open_next_block(&mut self) -> Result<bool> {
+        let ScanOptions { direction, since, .. } = self.options;
+        let is_first = self.last_key.is_empty();
+        let Some(block) = self.next_data_block()? else { return Ok(false) };
+
+        // Each entry's position depends on the previous entry, so a scan of a cached block would
+        // wait for one CPU cache miss after another.
+        if !is_first && self.options.uses_cache() {
+            cpu_cache::prefetch_block(&block);
+        }
+
+        let block = SortedBlock::new(block);
+        self.data = None;
+        if is_first {
+            self.data.insert(block.cursor()).seek_data(&self.range, direction);
+        } else if direction == Direction::Forward && since == 0 {
+            self.puts = Some(block.puts());
+        } else {
+            self.data = Some(block.cursor());
+        }
+        Ok(true)
     }
 
     fn next_data_block(&mut self) -> Result<Option<Bytes>> {
@@ -105,11 +134,6 @@ impl Entries {
             let [data] = self.sst.handles(&target.value)?;
             match self.readahead.block(&self.sst, data, self.options) {
                 Ok(block) => {
-                    // Each entry's position depends on the previous entry, so a scan of a cached
-                    // block would wait for one CPU cache miss after another.
-                    if self.data.is_some() && self.options.uses_cache() {
-                        cpu_cache::prefetch_block(&block);
-                    }
                     self.last_key = target.key.user_key.into();
                     return Ok(Some(block));
                 }

@@ -1,9 +1,9 @@
 //! Blocks of sorted entries, in the encoding of `lsm-tree`. Data blocks and indexes both use it.
 
-use std::io;
+use std::{io, ops::Range};
 
 use lsm_tree::{
-    Checksum, SeqNo,
+    Checksum, SeqNo, ValueType,
     table::{
         Block, DataBlock,
         block::{BlockType, Header, decoder::ParsedItem},
@@ -16,7 +16,7 @@ use super::HASH_RATIO;
 use crate::{Direction, Visitor, is_before, lsm::table::Entry};
 
 /// In a data block, one of this many keys is stored in full. The others omit a common prefix.
-/// [`SortedBlock::visit`] relies on this value, so it is part of the format.
+/// [`Puts`] relies on this value, so it is part of the format.
 const RESTART_INTERVAL: u8 = 16;
 
 /// Encodes a data block into `out`.
@@ -64,29 +64,65 @@ impl SortedBlock {
         })
     }
 
-    /// Like [`Cursor::visit`] from the start of a data block. Returns the remaining entries, if any.
-    ///
-    /// This method parses the entries itself, because the library's iterator takes over a third of the
-    /// instructions of a table scan.
+    /// Returns a forward cursor over all entries of a data block.
+    pub(super) fn puts(self) -> Puts {
+        Puts { len: self.0.len(), block: self, position: 0, offset: 0, restart_key: 0..0 }
+    }
+
+    /// Returns a cursor over all entries.
+    pub(super) fn cursor(self) -> Cursor {
+        Cursor::new(self, |block| block.0.iter())
+    }
+}
+
+/// A forward cursor over the leading puts of a data block.
+///
+/// It parses the entries itself, because the library's iterator takes over a third of the instructions
+/// of a table scan.
+pub(super) struct Puts {
+    block: SortedBlock,
+    /// The number of entries in the block.
+    len: usize,
+    /// The index and the offset of the next entry.
+    position: usize,
+    offset: usize,
+    /// The place of the last key that is stored in full.
+    restart_key: Range<usize>,
+}
+
+/// An encoded put.
+struct Put<'a> {
+    sequence: usize,
+    /// The length of the prefix that the key shares with the last full key.
+    prefix: usize,
+    suffix: &'a [u8],
+    value: &'a [u8],
+}
+
+impl Puts {
+    /// Like [`Cursor::visit`], but returns `None` before the first entry that is not a put.
+    #[inline]
     pub(super) fn visit(
-        self,
+        &mut self,
         end: Option<&[u8]>,
         key: &mut Vec<u8>,
-        visitor: &mut Visitor<'_>,
-    ) -> Option<Cursor> {
-        let mut rest = &self.0.as_slice()[..];
-        let mut restart_key: &[u8] = &[];
+        mut visitor: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Option<Entry> {
+        let bytes = self.block.0.as_slice();
+        let mut restart_key = &bytes[self.restart_key.clone()];
         let mut buffered_prefix = 0;
-        for position in 0..self.0.len() {
-            let is_restart = position % usize::from(RESTART_INTERVAL) == 0;
-            let put = take_put(&mut rest, is_restart).filter(|put| put.0 <= restart_key.len());
-            let Some((prefix, suffix, value)) = put else {
-                let mut cursor = self.cursor();
-                cursor.with_dependent_mut(|_, items| items.take(position).count());
-                return Some(cursor);
-            };
+
+        while self.position < self.len {
+            let is_restart = self.position.is_multiple_of(RESTART_INTERVAL.into());
+            let mut rest = &bytes[self.offset..];
+            let Put { sequence, prefix, suffix, value } =
+                take_put(&mut rest, is_restart).filter(|put| put.prefix <= restart_key.len())?;
+            self.position += 1;
+            self.offset = bytes.len() - rest.len();
 
             if is_restart {
+                let start = suffix.as_ptr().addr() - bytes.as_ptr().addr();
+                self.restart_key = start..start + suffix.len();
                 restart_key = suffix;
             }
             key.truncate(prefix.min(buffered_prefix));
@@ -97,34 +133,37 @@ impl SortedBlock {
             buffered_prefix = prefix;
 
             if !is_before(key, end) || !visitor(key, value) {
-                let mut cursor = self.cursor();
-                cursor.with_dependent_mut(|_, items| items.seek(key));
-                return Some(cursor);
+                let value = bytes.slice(self.offset - value.len()..self.offset);
+                let sequence = sequence as SeqNo;
+                return Some(Entry::from_components(&key[..], value, sequence, ValueType::Value));
             }
         }
         None
     }
 
-    /// Returns a cursor over all entries.
-    pub(super) fn cursor(self) -> Cursor {
-        Cursor::new(self, |block| block.0.iter())
+    /// Returns a cursor over the unread entries, if there are any.
+    pub(super) fn remainder(self) -> Option<Cursor> {
+        (self.position < self.len).then(|| {
+            let mut cursor = self.block.cursor();
+            cursor.with_dependent_mut(|_, items| items.take(self.position).count());
+            cursor
+        })
     }
 }
 
-/// Removes the next entry if it is a put. Returns the length of the prefix that its key shares with the
-/// last full key, the rest of its key, and its value.
+/// Removes the next entry if it is a put.
 #[inline(always)]
-fn take_put<'a>(rest: &mut &'a [u8], is_restart: bool) -> Option<(usize, &'a [u8], &'a [u8])> {
+fn take_put<'a>(rest: &mut &'a [u8], is_restart: bool) -> Option<Put<'a>> {
     const PUT: u8 = 0;
 
     rest.split_off_first().filter(|kind| **kind == PUT)?;
-    let _sequence = take_varint(rest)?;
+    let sequence = take_varint(rest)?;
     let prefix = if is_restart { 0 } else { take_varint(rest)? };
     let mut take_bytes = || {
         let len = take_varint(rest)?;
         rest.split_off(..len)
     };
-    Some((prefix, take_bytes()?, take_bytes()?))
+    Some(Put { sequence, prefix, suffix: take_bytes()?, value: take_bytes()? })
 }
 
 #[inline(always)]
@@ -219,8 +258,6 @@ impl Cursor {
 
 #[cfg(test)]
 mod tests {
-    use lsm_tree::ValueType;
-
     use super::*;
 
     #[test]
@@ -235,19 +272,25 @@ mod tests {
         let mut bytes = Vec::new();
         encode_data(&entries, &mut bytes).unwrap();
 
+        // Each visit accepts `limit` entries, and returns the next one.
         for limit in 0..entries.len() {
-            let mut count = 0;
-            let mut visitor = |key: &[u8], value: &[u8]| {
-                assert_eq!(
-                    (key, value),
-                    (&entries[count].key.user_key[..], &entries[count].value[..])
-                );
-                count += 1;
-                count <= limit
-            };
-            let block = SortedBlock::new(bytes.clone().into());
-            let mut rest = block.visit(None, &mut b"old".to_vec(), &mut visitor).unwrap();
-            assert_eq!(rest.next(Direction::Forward, 0).unwrap().key, entries[limit.min(50)].key);
+            let mut puts = SortedBlock::new(bytes.clone().into()).puts();
+            let mut unread = entries.iter();
+            loop {
+                let mut accepted = 0..limit;
+                let visitor = |key: &[u8], value: &[u8]| {
+                    let expected = &unread.as_slice()[0];
+                    assert_eq!((key, value), (&expected.key.user_key[..], &expected.value[..]));
+                    accepted.next().and_then(|_| unread.next()).is_some()
+                };
+                let Some(entry) = puts.visit(None, &mut b"old".to_vec(), visitor) else { break };
+                let expected = unread.next().unwrap();
+                assert_eq!((&entry.key, &entry.value), (&expected.key, &expected.value));
+            }
+
+            assert_eq!(unread.len(), 10, "the puts should end at the tombstone");
+            let next = puts.remainder().unwrap().next(Direction::Forward, 0).unwrap();
+            assert_eq!(next.key, entries[50].key);
         }
     }
 }
