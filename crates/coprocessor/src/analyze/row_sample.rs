@@ -1,7 +1,7 @@
 //! A random sample of rows.
 //!
 //! TiDB samples up to 110,000 rows by default, so the sample dominates the memory of a request. The
-//! rows are therefore kept in their protobuf encoding, in the buffer that becomes the response.
+//! rows are therefore kept in their protobuf encoding, in chunks that are freed as the response is built.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -21,14 +21,25 @@ const WEIGHT: u32 = 2;
 /// The maximum size of the key and length of one of these fields.
 const HEADER_MAX: usize = 11;
 
+/// The size of a chunk of samples. One growing buffer would either be copied many times, or leave much
+/// of the request's memory budget unused.
+const CHUNK_BYTES: usize = 64 << 10;
+
 /// A sample in which every offered row has the same probability of being chosen.
 pub(super) struct RowSample {
     method: Method,
     rng: Rng,
-    /// The `samples` fields of a `tipb::RowSampleCollector`.
-    encoded: Vec<u8>,
+    encoded: Samples,
     /// One `tipb::RowSample`.
     row: Vec<u8>,
+}
+
+/// The `samples` fields of a `tipb::RowSampleCollector`.
+#[derive(Default)]
+struct Samples {
+    chunks: Vec<Vec<u8>>,
+    /// The total capacity of the chunks.
+    capacity: usize,
 }
 
 enum Method {
@@ -46,7 +57,7 @@ impl RowSample {
             0 => Method::Bernoulli(rate),
             capacity => Method::Reservoir { capacity, rows: BinaryHeap::new(), bytes: 0 },
         };
-        RowSample { method, rng, encoded: Vec::new(), row: Vec::new() }
+        RowSample { method, rng, encoded: Samples::default(), row: Vec::new() }
     }
 
     /// Offers a row, given as its encoded datums.
@@ -55,7 +66,7 @@ impl RowSample {
             Method::Bernoulli(rate) => {
                 if self.rng.f64() < *rate {
                     encode_row(datums, &mut self.row);
-                    append_sample(&self.row, &mut self.encoded);
+                    self.encoded.push(&self.row);
                 }
             }
             Method::Reservoir { capacity, rows, bytes } => {
@@ -84,24 +95,43 @@ impl RowSample {
                 2 * bytes + rows.capacity() * size_of::<(i64, Box<[u8]>)>()
             }
         };
-        reservoir + self.encoded.capacity() + self.row.capacity()
+        reservoir + self.encoded.capacity + self.row.capacity()
     }
 
     /// Returns an encoded `tipb::AnalyzeColumnsResp` that holds `collector` and the sampled rows.
-    pub(super) fn into_response(self, collector: &tipb::RowSampleCollector) -> Vec<u8> {
-        let mut response = self.encoded;
+    pub(super) fn into_response(mut self, collector: &tipb::RowSampleCollector) -> Vec<u8> {
         if let Method::Reservoir { rows, .. } = self.method {
             for (_, row) in rows {
-                append_sample(&row, &mut response);
+                self.encoded.push(&row);
             }
         }
-        let totals = collector.encode_to_vec();
-        response.reserve_exact(HEADER_MAX + totals.len());
-        response.extend_from_slice(&totals);
-        let mut header = Vec::new();
-        encode_header(ROW_COLLECTOR, response.len(), &mut header);
-        response.splice(..0, header);
+        let mut chunks = self.encoded.chunks;
+        chunks.push(collector.encode_to_vec());
+
+        let len = chunks.iter().map(Vec::len).sum();
+        let mut response = Vec::with_capacity(HEADER_MAX + len);
+        encode_header(ROW_COLLECTOR, len, &mut response);
+        for chunk in chunks {
+            response.extend_from_slice(&chunk);
+        }
         response
+    }
+}
+
+impl Samples {
+    /// Appends an encoded `tipb::RowSample`.
+    fn push(&mut self, row: &[u8]) {
+        let len = HEADER_MAX + row.len();
+        if self.chunks.last().is_none_or(|chunk| chunk.capacity() - chunk.len() < len) {
+            // Chunks double in size up to the limit, and hold a whole number of such rows.
+            let capacity = self.capacity.clamp(1, CHUNK_BYTES).next_multiple_of(len);
+            self.chunks.push(Vec::with_capacity(capacity));
+            self.capacity += capacity;
+        }
+
+        let chunk = self.chunks.last_mut().expect("a chunk should have been added");
+        encode_header(SAMPLES, row.len(), chunk);
+        chunk.extend_from_slice(row);
     }
 }
 
@@ -112,16 +142,6 @@ fn encode_row<'r>(datums: impl Iterator<Item = &'r [u8]>, row: &mut Vec<u8>) {
         encode_header(ROW, datum.len(), row);
         row.extend_from_slice(datum);
     }
-}
-
-/// Appends an encoded `tipb::RowSample` to an encoded `tipb::RowSampleCollector`.
-fn append_sample(row: &[u8], collector: &mut Vec<u8>) {
-    // Grow by an eighth. Doubling could leave half of the request's memory budget unused.
-    if collector.capacity() - collector.len() < HEADER_MAX + row.len() {
-        collector.reserve_exact(HEADER_MAX + row.len() + collector.len() / 8);
-    }
-    encode_header(SAMPLES, row.len(), collector);
-    collector.extend_from_slice(row);
 }
 
 fn encode_header(tag: u32, len: usize, out: &mut Vec<u8>) {

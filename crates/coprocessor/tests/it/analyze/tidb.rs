@@ -355,7 +355,7 @@ fn only_sampled_rows_count_towards_the_budget() {
         let result = sample(&mut pairs, 0, method, QUOTA);
         assert!(matches!(result, Err(Error::Aborted(_))), "{method:?}");
     }
-    // A sample by rate is not copied, so it can fill most of the budget.
+    // A sample by rate is counted only once, so it can fill most of the budget.
     for (method, rows) in [((0, 0.4), 2_200..2_600), ((1_000, 0.0), 1_000..1_001)] {
         let collector = sample(&mut pairs, 0, method, QUOTA).unwrap();
         assert!(rows.contains(&collector.samples.len()), "{method:?}");
