@@ -41,7 +41,7 @@ const RESULTS: &str = "docs/reference/figures.json";
 /// Arguments of `cargo xtask figures`.
 #[derive(Debug, Args)]
 pub(crate) struct FiguresArgs {
-    /// The benchmarks to run [default: all].
+    /// The benchmarks to run [default: all but tikv].
     #[arg(value_parser = benchmark_names())]
     benchmarks: Vec<String>,
     /// Only generate the tables from the recorded results.
@@ -56,6 +56,12 @@ pub(crate) struct FiguresArgs {
     /// In a trial, use the programs in this directory instead of building them.
     #[arg(long, value_name = "DIR", requires = "trial")]
     binaries: Option<PathBuf>,
+    /// In a trial of `tikv`, compare with this tinykv binary instead of TiKV.
+    #[arg(long, value_name = "PATH", requires = "trial")]
+    baseline: Option<PathBuf>,
+    /// Measure only these sections of `tikv`, and save them for its next run. Publishes nothing.
+    #[arg(long, value_name = "A,B", conflicts_with = "pages")]
+    sections: Option<String>,
 }
 
 /// Runs the selected benchmarks. Each result is saved at once, so a later failure does not lose it.
@@ -65,12 +71,26 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
     }
 
     let scale = if args.trial.is_some() { Scale::Trial } else { Scale::Full };
-    let mut selected = catalog::all(scale);
+    let mut selected = catalog::by_default(scale);
     if !args.benchmarks.is_empty() {
+        selected = catalog::all(scale);
         selected.retain(|benchmark| args.benchmarks.iter().any(|name| name == benchmark.name));
     }
+    ensure!(
+        args.runs.get() == 1 || !args.benchmarks.iter().any(|name| name == "tikv"),
+        "tikv does not support --runs, because a second run would reuse the saved sections"
+    );
 
-    let tools = Tools { root, prebuilt: args.binaries.as_deref() };
+    let tools = Tools {
+        root,
+        prebuilt: args.binaries.as_deref(),
+        baseline: args.baseline.as_deref(),
+        sections: args.trial.as_ref().map(|file| file.with_added_extension("sections")),
+    };
+    if let Some(sections) = &args.sections {
+        ensure!(args.benchmarks == ["tikv"], "--sections needs the benchmark tikv, and no other");
+        return tools.run(&selected[0], &["--sections", sections]).map(drop);
+    }
     if let Some(file) = &args.trial {
         ensure!(!file.exists(), "{} exists; give the trial a new file", file.display());
         let mut values = BTreeMap::new();
@@ -83,10 +103,10 @@ pub(crate) fn run(root: &Path, args: &FiguresArgs) -> anyhow::Result<()> {
     publish(root, &tools, &selected, args.runs)
 }
 
-/// Runs and publishes all benchmarks. Fails if a figure is missing, or misses its floor.
+/// Runs and publishes the default benchmarks. Fails if a figure is missing, or misses its floor.
 pub(crate) fn suite(root: &Path) -> anyhow::Result<Executed> {
-    let benchmarks = catalog::all(Scale::Full);
-    publish(root, &Tools { root, prebuilt: None }, &benchmarks, NonZeroUsize::MIN)?;
+    let benchmarks = catalog::by_default(Scale::Full);
+    publish(root, &Tools::new(root), &benchmarks, NonZeroUsize::MIN)?;
     Ok(Executed::new(
         benchmarks.len() as u64,
         format!("benchmarks that meet their floors, recorded in {RESULTS}"),

@@ -2,6 +2,8 @@
 //!
 //! Each release waits over an hour for the benchmarks, so add only figures that a reader needs.
 
+mod tikv;
+
 /// The size and duration of the benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scale {
@@ -32,6 +34,8 @@ pub(super) enum Tool {
     Scans,
     /// A script that emulates disks.
     Disk(&'static str),
+    /// The comparison with TiKV. It runs only on request, because TiKV takes hours to build.
+    Tikv,
 }
 
 #[derive(Debug)]
@@ -148,6 +152,7 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
 /// Returns all benchmarks. Those that need other products come first, so that they fail early.
 pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
     let mut benchmarks = vec![
+        tikv::benchmark(scale),
         scans(scale),
         cold_reads(scale),
         overwrites(scale),
@@ -162,6 +167,11 @@ pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
     }
     benchmarks.push(ageing(scale));
     benchmarks
+}
+
+/// Returns the benchmarks that run if none is named.
+pub(super) fn by_default(scale: Scale) -> Vec<Benchmark> {
+    all(scale).into_iter().filter(|benchmark| !matches!(benchmark.tool, Tool::Tikv)).collect()
 }
 
 fn scans(scale: Scale) -> Benchmark {
@@ -350,6 +360,11 @@ impl Scale {
 }
 
 impl Figure {
+    /// Returns the header of the figure's column.
+    pub(super) fn header(&self) -> &'static str {
+        self.column.unwrap_or("Result")
+    }
+
     /// Returns the key of the figure in the results of its benchmark.
     pub(super) fn name(&self) -> String {
         self.column.map_or_else(|| self.row.to_owned(), |column| format!("{}: {column}", self.row))

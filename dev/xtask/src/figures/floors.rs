@@ -15,9 +15,9 @@ pub(super) enum Floor {
     Report,
 }
 
-// Each margin starts from a reference measurement, and is rounded outwards to two digits.
+// Each margin is rounded outwards to two digits.
 const RATIO: &str = "A margin of 25%, because the figure depends little on the machine's speed.";
-const SPEED: &str = "A factor of two, by which the speed of a shared machine varies.";
+const SPEED: &str = "A factor of two, because the figure depends on the machine's speed.";
 const LIGHT: &str = "A factor of two. The figure is a ratio of two short latencies.";
 const TAIL: &str = "A factor of three, because a tail latency rests on a few requests.";
 const OUTAGE: &str = "50%, because the randomized election timeout dominates an outage.";
@@ -25,43 +25,21 @@ const STEADY: &str =
     "The requirement for writes at the disk's limit, which the sizing page relies on.";
 const GROWTH: &str = "Each doubling must give 1.7 times the reads, and 1.6 times the writes.";
 const AGE: &str = "The requirement that a history adds at most half to the cost of an operation.";
+const NO_LOSS: &str = "The requirement that tinykv loses no row to TiKV.";
+const PREMISE: &str = "The figure shows whether the servers were the limit.";
+const BESIDE: &str = "The figure is there to be compared with TiKV's, and not with a constant.";
 const CONTROL: &str = "The figure shows the drift of a cluster that does not grow.";
 const PEER: &str = "The figure measures another product.";
-const SURGE: &str = "Successive runs differ severalfold, so meeting a floor would be luck.";
+const SURGE: &str = "The figure is too noisy for a floor.";
 
-/// A figure's name, its floor and the reason.
+/// A figure's name, its floor and the reason. A leading `*` stands for any start of the name.
 type Entry = (&'static str, Floor, &'static str);
 
 /// The floors of each benchmark.
 #[rustfmt::skip]
 pub(super) const FLOORS: &[(&str, &[Entry])] = &[
     ("ageing", &[
-        ("Counts of 1,000 keys: Raw keys", AtMost(1.5), AGE),
-        ("Counts of 1,000 keys: Transactional keys", AtMost(1.5), AGE),
-        ("Gets of a hot key: Raw keys", AtMost(1.5), AGE),
-        ("Gets of a hot key: Transactional keys", AtMost(1.5), AGE),
-        ("Gets: Raw keys", AtMost(1.5), AGE),
-        ("Gets: Transactional keys", AtMost(1.5), AGE),
-        ("Inserts of an existing key: Raw keys", AtMost(1.5), AGE),
-        ("Inserts of an existing key: Transactional keys", AtMost(1.5), AGE),
-        ("Inserts: Raw keys", AtMost(1.5), AGE),
-        ("Inserts: Transactional keys", AtMost(1.5), AGE),
-        ("Listings among deleted keys: Raw keys", AtMost(1.5), AGE),
-        ("Listings among deleted keys: Transactional keys", AtMost(1.5), AGE),
-        ("Listings among expired keys: Raw keys", AtMost(1.5), AGE),
-        ("Listings among expired keys: Transactional keys", AtMost(1.5), AGE),
-        ("Puts: Raw keys", AtMost(1.5), AGE),
-        ("Puts: Transactional keys", AtMost(1.5), AGE),
-        ("Queue with random IDs: Raw keys", AtMost(1.5), AGE),
-        ("Queue with random IDs: Transactional keys", AtMost(1.5), AGE),
-        ("Queue: Raw keys", AtMost(1.5), AGE),
-        ("Queue: Transactional keys", AtMost(1.5), AGE),
-        ("Scans of 100 keys: Raw keys", AtMost(1.5), AGE),
-        ("Scans of 100 keys: Transactional keys", AtMost(1.5), AGE),
-        ("Transactions of 1 key: Raw keys", AtMost(1.5), AGE),
-        ("Transactions of 1 key: Transactional keys", AtMost(1.5), AGE),
-        ("Transactions of 10 keys: Raw keys", AtMost(1.5), AGE),
-        ("Transactions of 10 keys: Transactional keys", AtMost(1.5), AGE),
+        ("*", AtMost(1.5), AGE),
     ]),
     ("backup", &[
         ("Backup throughput", AtLeast(35.0), SPEED),
@@ -106,7 +84,7 @@ pub(super) const FLOORS: &[(&str, &[Entry])] = &[
         ("Transactions that read 10 keys: Throughput, 1,000 regions", AtLeast(0.56), RATIO),
         ("Transactions that write 10 keys: CPU, 1 region", AtMost(1.1), RATIO),
         ("Transactions that write 10 keys: CPU, 1,000 regions", AtMost(3.3),
-            "A margin of 50%, by which this figure varies between runs."),
+            "A margin of 50%, because the figure is noisier than the other ratios."),
         ("Transactions that write 10 keys: Throughput, 1 region", AtLeast(0.9), RATIO),
         ("Transactions that write 10 keys: Throughput, 1,000 regions", AtLeast(0.27), RATIO),
         ("Transfers between 2 keys: CPU, 1 region", AtMost(0.33), RATIO),
@@ -209,6 +187,14 @@ pub(super) const FLOORS: &[(&str, &[Entry])] = &[
         ("Write outage after `kill -9` of the leader's store: p50", AtMost(1.5), OUTAGE),
         ("Write outage after `kill -9` of the leader's store: p99", AtMost(2.3), OUTAGE),
     ]),
+    ("tikv", &[
+        ("*: CPU", AtMost(1.0), NO_LOSS),
+        ("*: Limit used", Report, PREMISE),
+        ("*: Throughput", AtLeast(1.0), NO_LOSS),
+        ("*: TiKV", Report, PEER),
+        ("*: Written bytes", AtMost(1.0), NO_LOSS),
+        ("*: tinykv", Report, BESIDE),
+    ]),
     ("tls", &[
         ("TLS: batched gets", AtLeast(0.66), RATIO),
         ("TLS: batched puts", AtLeast(0.74), RATIO),
@@ -229,7 +215,12 @@ pub(super) const FLOORS: &[(&str, &[Entry])] = &[
 /// Returns the floor of a figure, and its reason.
 pub(super) fn find(benchmark: &str, figure: &str) -> (Floor, &'static str) {
     let mut entries = FLOORS.iter().filter(|it| it.0 == benchmark).flat_map(|it| it.1);
-    let entry = entries.find(|entry| entry.0 == figure);
+    let entry = entries.find(|entry| covers(entry.0, figure));
     let &(_, floor, reason) = entry.unwrap_or_else(|| panic!("{benchmark}: {figure} has no floor"));
     (floor, reason)
+}
+
+/// Returns whether the name of an entry stands for `figure`.
+pub(super) fn covers(entry: &str, figure: &str) -> bool {
+    entry.strip_prefix('*').map_or(entry == figure, |end| figure.ends_with(end))
 }

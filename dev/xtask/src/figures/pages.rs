@@ -1,12 +1,11 @@
 //! Generates the tables of the README and the manual from the recorded results.
 //!
 //! A table replaces the text between `<!-- figures: NAMES -->` and `<!-- end of figures -->`.
-//! `NAMES` lists benchmarks with the same columns. The name `headlines` stands for [`HEADLINES`],
-//! and `growth-chart` for a bar chart of the benchmark `growth`.
+//! `NAMES` lists benchmarks, or is `headlines` for the README's table of [`PEERS`].
 
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, fs, mem, path::Path};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 
 use super::{
     RESULTS,
@@ -20,11 +19,47 @@ pub(super) const PAGES: [&str; 2] = ["README.md", "docs/reference/benchmarks.md"
 const START: &str = "<!-- figures: ";
 const END: &str = "<!-- end of figures -->";
 
-/// The README's table: each peer, with the benchmark and the column that compare throughput with it.
-const HEADLINES: [(&str, &str, Option<&str>); 2] = [
-    ("etcd, in memory", "etcd", Some("Throughput, 1 region")),
-    ("PostgreSQL, on a slow disk", "cold-reads", None),
+/// The columns of the README's table. One without figures is left out.
+const HEADLINES: [&str; 3] = ["Throughput", "CPU", "Written bytes"];
+
+/// A product in the README's table.
+struct Peer {
+    label: &'static str,
+    benchmark: &'static str,
+    /// The benchmark's columns that fill the first ones of [`HEADLINES`].
+    columns: &'static [&'static str],
+    /// The rows to show, or `None` for all. A row that misses a floor is always shown.
+    rows: Option<&'static [&'static str]>,
+}
+
+/// A peer appears once its benchmark has a record.
+const PEERS: [Peer; 3] = [
+    Peer { label: "TiKV", benchmark: "tikv", columns: &HEADLINES, rows: Some(TIKV_HEADLINES) },
+    Peer {
+        label: "etcd, in memory",
+        benchmark: "etcd",
+        columns: &["Throughput, 1 region", "CPU, 1 region"],
+        rows: None,
+    },
+    Peer {
+        label: "PostgreSQL, on a slow disk",
+        benchmark: "cold-reads",
+        columns: &["Result"],
+        rows: None,
+    },
 ];
+
+pub(super) const TIKV_HEADLINES: &[&str] = &[
+    "Read 1 key",
+    "Write 1 key",
+    "Transfer",
+    "1,000 regions: transfer",
+    "sysbench: read and write",
+    "SQL: filtered sum",
+];
+
+/// A row's label, and its cells with their headers.
+type Row = (&'static str, Vec<(&'static str, String)>);
 
 /// Returns each page whose tables differ from the results, with its correct text.
 pub(super) fn outdated(root: &Path) -> anyhow::Result<Vec<(&'static str, String)>> {
@@ -47,11 +82,8 @@ fn generate(page: &str, results: &Results) -> anyhow::Result<String> {
     for block in blocks.split(START) {
         let (names, rest) = block.split_once(" -->").context("a table's marker is not closed")?;
         let (_, tail) = rest.split_once(END).with_context(|| format!("{names} lacks {END}"))?;
-        let table = match names {
-            "headlines" => headlines(results)?,
-            "growth-chart" => growth_chart(results)?,
-            _ => table(names, results)?,
-        };
+        let table =
+            if names == "headlines" { headlines(results)? } else { tables(names, results)? };
         text += &format!("{START}{names} -->\n\n{table}\n{END}{tail}");
     }
     Ok(text)
@@ -62,21 +94,26 @@ pub(super) fn misses(benchmark: &Benchmark, results: &Results) -> anyhow::Result
     let mut misses = Vec::new();
     for figure in &benchmark.figures {
         let (value, _) = results.latest(benchmark, figure)?;
-        let limit = match floors::find(benchmark.name, &figure.name()).0 {
-            Floor::AtLeast(min) if value < min => format!("at least {min}"),
-            Floor::AtMost(max) if value > max => format!("at most {max}"),
-            _ => continue,
-        };
-        let suffix = figure.unit.suffix;
-        misses.push(format!("\"{}\" misses its floor of {limit}{suffix}.", figure.name()));
+        if let Some(limit) = missed_floor(benchmark, figure, value) {
+            let suffix = figure.unit.suffix;
+            misses.push(format!("\"{}\" misses its floor of {limit}{suffix}.", figure.name()));
+        }
     }
     Ok(misses)
 }
 
-/// Returns the table that a marker selects, followed by the methods and the missed floors.
-fn table(names: &str, results: &Results) -> anyhow::Result<String> {
-    let mut header = Vec::new();
-    let mut body = String::new();
+/// Describes the floor of a figure, if `value` misses it.
+fn missed_floor(benchmark: &Benchmark, figure: &Figure, value: f64) -> Option<String> {
+    match floors::find(benchmark.name, &figure.name()).0 {
+        Floor::AtLeast(min) if value < min => Some(format!("at least {min}")),
+        Floor::AtMost(max) if value > max => Some(format!("at most {max}")),
+        _ => None,
+    }
+}
+
+/// Returns the tables that a marker selects, followed by the methods and the missed floors.
+fn tables(names: &str, results: &Results) -> anyhow::Result<String> {
+    let mut rows: Vec<Row> = Vec::new();
     let mut notes = Vec::new();
 
     for name in names.split(' ') {
@@ -84,71 +121,91 @@ fn table(names: &str, results: &Results) -> anyhow::Result<String> {
         let records = results.records(&benchmark);
         let has_one_release = records.iter().all(|record| record.release == records[0].release);
 
-        for row in benchmark.figures.chunk_by(|a, b| a.row == b.row) {
-            let columns: Vec<_> = row.iter().map(|it| it.column.unwrap_or("Result")).collect();
-            ensure!(header.is_empty() || header == columns, "{names} have different columns");
-            header = columns;
-
-            body += &format!("| {} |", row[0].row);
-            for figure in row {
+        for figures in benchmark.figures.chunk_by(|a, b| a.row == b.row) {
+            let mut cells = Vec::new();
+            for figure in figures {
                 let (value, record) = results.latest(&benchmark, figure)?;
-                body += &format!(" {}", cell(value, figure));
+                let mut text = cell(value, figure);
                 if !has_one_release {
-                    body += &format!(" ({})", record.release);
+                    text += &format!(" ({})", record.release);
                 }
-                body += " |";
+                cells.push((figure.header(), text));
             }
-            body += "\n";
+            rows.push((figures[0].row, cells));
         }
 
         notes.extend(records.iter().map(|record| method(name, record)));
         notes.extend(misses(&benchmark, results)?);
     }
 
+    // A row with another first column starts a new table.
+    let parts = rows.chunk_by(|(_, a), (_, b)| a[0].0 == b[0].0);
+    let mut text: String = parts.map(|rows| markdown("Measurement", rows) + "\n").collect();
     notes.dedup();
-    let notes: String = notes.iter().map(|note| format!("- {note}\n")).collect();
-    let rule = "---|".repeat(header.len() + 1);
-    Ok(format!("| Measurement | {} |\n|{rule}\n{body}\n{notes}", header.join(" | ")))
+    text.extend(notes.iter().map(|note| format!("- {note}\n")));
+    Ok(text)
+}
+
+/// Formats a table that has every column of its rows, in the order of the widest one.
+fn markdown(corner: &str, rows: &[Row]) -> String {
+    let mut headers = Vec::new();
+    let widest = rows.iter().max_by_key(|(_, cells)| cells.len());
+    for (header, _) in widest.into_iter().chain(rows).flat_map(|(_, cells)| cells) {
+        if !headers.contains(header) {
+            headers.push(*header);
+        }
+    }
+
+    let rule = "---|".repeat(headers.len() + 1);
+    let mut text = format!("| {corner} | {} |\n|{rule}\n", headers.join(" | "));
+    for (label, cells) in rows {
+        let find = |header| cells.iter().find(|cell| cell.0 == header).map_or("", |cell| &cell.1);
+        let cells = Vec::from_iter(headers.iter().copied().map(find));
+        text += &format!("| {label} | {} |\n", cells.join(" | "));
+    }
+    text
 }
 
 fn method(benchmark: &str, record: &Record) -> String {
-    let Record { release, cores, arguments, runs, .. } = record;
+    let Record { release, cores, arguments, runs, remark, .. } = record;
     let median = if *runs > 1 { format!(", the median of {runs} runs") } else { String::new() };
-    format!("Release {release}, {cores} cores: benchmark `{benchmark}` with `{arguments}`{median}.")
+    let remark = remark.as_ref().map(|remark| format!(" {remark}")).unwrap_or_default();
+    let command = format!("benchmark `{benchmark}` with `{arguments}`");
+    format!("Release {release}, {cores} cores: {command}{median}.{remark}")
 }
 
 fn headlines(results: &Results) -> anyhow::Result<String> {
-    let mut table = "| Beside | Workload | Throughput | Release |\n|---|---|---|---|\n".to_owned();
-    for (mut peer, name, column) in HEADLINES {
-        let benchmark = find(name)?;
-        for figure in benchmark.figures.iter().filter(|figure| figure.column == column) {
-            let (value, Record { release, .. }) = results.latest(&benchmark, figure)?;
-            table +=
-                &format!("| {peer} | {} | {} | {release} |\n", figure.row, cell(value, figure));
-            peer = "";
+    let mut rows: Vec<Row> = Vec::new();
+    for peer in PEERS {
+        let benchmark = find(peer.benchmark)?;
+        if results.records(&benchmark).is_empty() {
+            continue;
+        }
+
+        let mut label = peer.label;
+        for figures in benchmark.figures.chunk_by(|a, b| a.row == b.row) {
+            let row = figures[0].row;
+            let mut is_shown = peer.rows.is_none_or(|rows| rows.contains(&row));
+            let mut cells = vec![("Workload", row.to_owned())];
+            let mut releases = BTreeSet::new();
+            for (header, column) in HEADLINES.into_iter().zip(peer.columns) {
+                let Some(figure) = figures.iter().find(|it| it.header() == *column) else {
+                    continue;
+                };
+                let (value, record) = results.latest(&benchmark, figure)?;
+                is_shown |= missed_floor(&benchmark, figure, value).is_some();
+                cells.push((header, cell(value, figure)));
+                releases.insert(record.release.as_str());
+            }
+
+            if is_shown {
+                let release = Vec::from_iter(releases).join(", ");
+                cells.push(("Release", release));
+                rows.push((mem::take(&mut label), cells));
+            }
         }
     }
-    Ok(table)
-}
-
-fn growth_chart(results: &Results) -> anyhow::Result<String> {
-    const BLOCKS_PER_UNIT: f64 = 8.0;
-    let line = |row: &str, stores: &str, ratio: f64| {
-        let bar = "█".repeat((ratio * BLOCKS_PER_UNIT).round() as usize);
-        format!("{row:<10} {stores:>9}  {bar} {ratio:.1}×\n")
-    };
-
-    let mut chart = "```text\n".to_owned();
-    let growth = find("growth")?;
-    let rows = growth.figures.chunk_by(|a, b| a.row == b.row);
-    for row in rows.filter(|it| !it[0].row.ends_with("control")) {
-        chart += &line(row[0].row, "3 stores", 1.0);
-        for figure in row {
-            let (ratio, _) = results.latest(&growth, figure)?;
-            chart += &line("", figure.column.unwrap_or_default(), ratio);
-        }
-    }
-    Ok(chart + "```\n")
+    Ok(markdown("Beside", &rows))
 }
 
 fn find(name: &str) -> anyhow::Result<Benchmark> {
@@ -163,6 +220,7 @@ fn cell(value: f64, figure: &Figure) -> String {
 /// Formats a value with few decimals, because further digits would be noise.
 fn number(value: f64) -> String {
     match value {
+        0.0 => "0".to_owned(),
         ..0.01 => format!("{value:.3}"),
         ..1.0 => format!("{value:.2}"),
         ..10.0 => format!("{value:.1}"),

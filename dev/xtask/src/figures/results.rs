@@ -29,6 +29,9 @@ pub(super) struct Record {
     pub cores: usize,
     /// Each value is the median of this many runs.
     pub runs: usize,
+    /// How the record departs from the page's method. A new measurement drops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remark: Option<String>,
     pub values: Values,
 }
 
@@ -51,6 +54,7 @@ impl Record {
             arguments: benchmark.arguments.clone(),
             cores: std::thread::available_parallelism()?.get(),
             runs: runs.len(),
+            remark: None,
             values: benchmark.figures.iter().map(Figure::name).map(median).collect(),
         })
     }

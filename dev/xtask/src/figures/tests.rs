@@ -1,5 +1,7 @@
 //! Plants the faults that the parser, the floors and the page check must find.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::{floors::Floor, results::Values, *};
@@ -54,8 +56,57 @@ fn every_figure_has_one_floor_that_can_fail() {
         }
     }
 
-    let figures: usize = benchmarks.iter().map(|benchmark| benchmark.figures.len()).sum();
-    assert_eq!(floors::FLOORS.iter().map(|(_, floors)| floors.len()).sum::<usize>(), figures);
+    for (name, entries) in floors::FLOORS {
+        let figures = Vec::from_iter(benchmark(name).figures.iter().map(catalog::Figure::name));
+        assert_eq!(BTreeSet::from_iter(&figures).len(), figures.len(), "{name}");
+        for figure in &figures {
+            let count = entries.iter().filter(|entry| floors::covers(entry.0, figure)).count();
+            assert_eq!(count, 1, "{figure}");
+        }
+        for (entry, ..) in *entries {
+            assert!(figures.iter().any(|figure| floors::covers(entry, figure)), "{entry}");
+        }
+    }
+}
+
+#[test]
+fn tikv_runs_only_on_request() {
+    let default = catalog::by_default(Scale::Full);
+    assert!(default.iter().all(|benchmark| benchmark.name != "tikv"));
+    assert_eq!(default.len() + 1, catalog::all(Scale::Full).len());
+}
+
+#[test]
+fn readme_shows_tikv_once_it_is_measured_and_with_every_lost_row() {
+    let dir = checkout("{}");
+    let [readme, manual] = pages::PAGES.map(|page| dir.path().join(page));
+    let read = |path| fs::read_to_string(path).unwrap();
+    fs::write(&readme, "<!-- figures: headlines --><!-- end of figures -->").unwrap();
+    fs::write(&manual, read(&readme)).unwrap();
+    write_pages(dir.path()).unwrap();
+    assert!(!read(&readme).contains("TiKV"));
+
+    fs::write(&manual, "<!-- figures: tikv --><!-- end of figures -->").unwrap();
+    let result = record_all(dir.path(), &[benchmark("tikv")], |tikv| {
+        let mut values = Values::from_iter(tikv.figures.iter().map(|it| (it.name(), 1.0)));
+        values.insert("Raw keys: load: Written bytes".to_owned(), 1.8);
+        Record::new(tikv, "abc", &[values])
+    });
+    assert!(result.is_err());
+
+    let readme = read(&readme);
+    assert!(readme.contains("| Beside | Workload | Throughput | CPU | Written bytes | Release |"));
+    assert!(readme.contains("| TiKV | Read 1 key | 1.0× | 1.0× |  |"), "{readme}");
+    assert!(readme.contains("| Raw keys: load | 1.0× | 1.0× | 1.8× |"), "{readme}");
+    assert_eq!(
+        readme.lines().filter(|it| it.contains('×')).count(),
+        pages::TIKV_HEADLINES.len() + 1
+    );
+
+    let manual = read(&manual);
+    assert!(manual.contains("| Measurement | CPU | Throughput | Written bytes | Limit used |"));
+    assert!(manual.contains("| Read 1 key | 1.0× | 1.0× |  | 1.0% |"), "{manual}");
+    assert!(manual.contains("|\n\n| Measurement | tinykv | TiKV |\n"), "{manual}");
 }
 
 #[test]
@@ -114,16 +165,17 @@ fn failed_benchmark_does_not_stop_the_next_one() {
 #[test]
 fn table_names_the_release_of_each_figure_and_is_restored_after_an_edit() {
     let record = |release, runs, values| json!({"release": release, "arguments": "-x", "cores": 2, "runs": runs, "values": values});
-    let records = [
+    let mut records = [
         record("0.2.0", 1, json!({"Throughput": 123_456.0})),
         record("0.1.0", 3, json!({"CPU": 0.471})),
     ];
+    records[0]["remark"] = json!("Cold.");
     let dir = checkout(&json!({"serializable": records}).to_string());
     let root = dir.path();
     let page = "Before\n<!-- figures: serializable -->\n\n\
          | Measurement | Result |\n|---|---|\n\
          | Throughput | 123,456× (0.2.0) |\n| CPU | 0.47× (0.1.0) |\n\n\
-         - Release 0.2.0, 2 cores: benchmark `serializable` with `-x`.\n\
+         - Release 0.2.0, 2 cores: benchmark `serializable` with `-x`. Cold.\n\
          - Release 0.1.0, 2 cores: benchmark `serializable` with `-x`, the median of 3 runs.\n\n\
          <!-- end of figures -->\nAfter\n";
 

@@ -23,6 +23,12 @@ use crate::{
 /// The time limit of one benchmark. The longest one takes about twelve minutes.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+/// The time limit of the comparison with TiKV, which also limits each of its sections.
+const TIKV_TIMEOUT: Duration = Duration::from_mins(90);
+
+/// The pip requirement for the emulated disks.
+const FUSE: &str = "mfusepy==3.2.0";
+
 /// The pip requirement for the baseline of the Python table, whose header names the version.
 const PYTHON_BASELINE: &str = "tikv-client==0.0.4";
 
@@ -34,14 +40,28 @@ pub(super) struct Tools<'a> {
     pub root: &'a Path,
     /// A directory of programs to use instead of release builds.
     pub prebuilt: Option<&'a Path>,
+    /// A tinykv binary that takes TiKV's place.
+    pub baseline: Option<&'a Path>,
+    /// The directory in which `tikv` saves each section's result, if not in the cache.
+    pub sections: Option<PathBuf>,
 }
 
 impl Tools<'_> {
+    /// Returns the tools of a published run.
+    pub(super) fn new(root: &Path) -> Tools<'_> {
+        Tools { root, prebuilt: None, baseline: None, sections: None }
+    }
+
     /// Runs a benchmark, and returns a value for each of its figures.
     pub(super) fn measure(&self, benchmark: &Benchmark) -> anyhow::Result<Values> {
+        parse(benchmark, &self.run(benchmark, &[])?)
+    }
+
+    /// Runs the tool of a benchmark with further arguments, and returns its output.
+    pub(super) fn run(&self, benchmark: &Benchmark, more: &[&str]) -> anyhow::Result<String> {
         let mut command = self.command(benchmark)?;
         command.current_dir(self.root).env("PYTHONDONTWRITEBYTECODE", "1");
-        parse(benchmark, &stream(command.args(benchmark.arguments.split(' ')))?)
+        stream(command.args(benchmark.arguments.split(' ')).args(more))
     }
 
     fn command(&self, benchmark: &Benchmark) -> anyhow::Result<Command> {
@@ -77,15 +97,31 @@ impl Tools<'_> {
                 command.arg("dev/bench/python_bench.py").arg(tinykv);
             }
             Tool::Disk(script) => {
-                command = with_timeout(TIMEOUT, venv(&cache("clients")?, "mfusepy==3.2.0")?);
+                command = with_timeout(TIMEOUT, venv(&cache("clients")?, FUSE)?);
                 command.env("PYTHONPATH", helpers).arg(script).arg(tinykv);
             }
             Tool::Scans => {
-                let tidb =
-                    env::var_os(tidb::SERVER).context("set TIDB to the path of tidb-server")?;
                 command = with_timeout(TIMEOUT, interpreter()?);
                 command.env("PYTHONPATH", helpers).arg("dev/bench/scan_bench.py");
-                command.arg(tinykv).arg(path::absolute(tidb)?);
+                command.arg(tinykv).arg(named(tidb::SERVER, "tidb-server")?);
+            }
+            Tool::Tikv => {
+                command = with_timeout(TIKV_TIMEOUT, venv(&cache("clients")?, FUSE)?);
+                command.env("PYTHONPATH", helpers).arg("dev/bench/tikv_bench.py").arg(tinykv);
+                match self.baseline {
+                    Some(baseline) => command.arg("--baseline").arg(path::absolute(baseline)?),
+                    None => {
+                        let programs = [named("TIKV", "tikv-server")?, named("PD", "pd-server")?];
+                        command.arg("--tikv").args(programs)
+                    }
+                };
+                // The script reports it if a selected section needs TiDB.
+                if let Some(tidb) = env::var_os(tidb::SERVER) {
+                    command.arg("--tidb").arg(path::absolute(tidb)?);
+                }
+                let results = self.sections.clone().map_or_else(|| cache("figures/tikv"), Ok)?;
+                command.arg("--results").arg(path::absolute(results)?);
+                command.arg("--go-bench").arg(self.go("go-bench", "go-bench", ".")?);
             }
         }
         Ok(command)
@@ -121,6 +157,12 @@ impl Tools<'_> {
         fs::copy(module, dir.join("tinykv/_native.abi3.so"))?;
         Ok(dir)
     }
+}
+
+/// Returns the path of another project's program, which the user has built.
+fn named(variable: &str, program: &str) -> anyhow::Result<PathBuf> {
+    let path = env::var_os(variable);
+    Ok(path::absolute(path.with_context(|| format!("set {variable} to the path of {program}"))?)?)
 }
 
 fn build_release_bench(root: &Path) -> anyhow::Result<PathBuf> {
