@@ -18,9 +18,6 @@ use crate::{ColumnFamily, Error, Expiry, Iter, Result, Snapshot, Visitor};
 const SEEK_COST: u64 = 8;
 const GET_COST: u64 = 4;
 
-/// Visiting this many pairs costs as much as one iterator step.
-const VISITS_PER_STEP: u64 = 4;
-
 /// Reading this many value bytes costs as much as one iterator step.
 const STEP_BYTES: u64 = 4 << 10;
 
@@ -102,7 +99,7 @@ impl Meter {
     /// Fails with [`Error::Interrupted`] if a fixed budget cannot pay for a visit of `pairs` pairs. A
     /// read that expects so many can then give up before it wastes the budget.
     pub fn check_affords(&self, pairs: u64) -> Result<()> {
-        let is_affordable = pairs / VISITS_PER_STEP < self.remaining.load(Ordering::Relaxed);
+        let is_affordable = pairs < self.remaining.load(Ordering::Relaxed);
         if is_affordable || self.refill.is_some() { Ok(()) } else { Err(Error::Interrupted) }
     }
 
@@ -254,15 +251,14 @@ impl Iter for MeteredIter {
     }
 
     fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
-        let mut accepted = 0_u64;
+        let mut accepted = 0;
         let mut failure = None;
         let is_valid = self.iter.visit(end, &mut |key, value| {
             if failure.is_some() || !visitor(key, value) {
                 return false;
             }
-            let steps = u64::from(accepted.is_multiple_of(VISITS_PER_STEP));
             accepted += 1;
-            if let Err(error) = self.meter.spend(steps, value.len()) {
+            if let Err(error) = self.meter.spend(1, value.len()) {
                 failure = Some(error);
             }
             true
@@ -351,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn visited_pair_costs_a_fraction_of_a_step() {
+    fn visited_pair_costs_a_step() {
         let metered = Meter::bounded(SEEK_COST + 10, |_| true).wrap(snapshot());
         let mut iter = metered.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
         iter.seek_to_first().unwrap();
@@ -362,14 +358,14 @@ mod tests {
             true
         });
         assert!(matches!(visited, Err(Error::Interrupted)));
-        assert_eq!(pairs, 10 * VISITS_PER_STEP + 1);
+        assert_eq!(pairs, 11);
     }
 
     #[test]
     fn only_a_fixed_budget_can_be_too_small_in_advance() {
         let fixed = Meter::bounded(10, |_| true);
-        assert!(fixed.check_affords(9 * VISITS_PER_STEP).is_ok());
-        assert!(matches!(fixed.check_affords(10 * VISITS_PER_STEP), Err(Error::Interrupted)));
+        assert!(fixed.check_affords(9).is_ok());
+        assert!(matches!(fixed.check_affords(10), Err(Error::Interrupted)));
         assert!(Meter::refillable(|| 1, |_| true).check_affords(u64::MAX).is_ok());
     }
 

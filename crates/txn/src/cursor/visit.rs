@@ -9,10 +9,6 @@ use crate::{
     write::{Write, WriteKind},
 };
 
-/// The number of a key's old versions that a visit passes before it seeks. A seek into the SSTs costs
-/// about as much.
-const OLD_VERSIONS_MAX: usize = 32;
-
 impl Cursor<'_> {
     /// Moves past the next pairs while `visitor` accepts them, and returns their number and size.
     /// Unless `needs_keys` is set, the visitor receives empty keys.
@@ -54,7 +50,7 @@ impl Cursor<'_> {
             let Some((encoded, commit_ts)) = layout::split_version(stored) else { return false };
             if encoded == self.encoded {
                 old_versions += 1;
-                return old_versions <= OLD_VERSIONS_MAX;
+                return old_versions <= STEPS_BEFORE_SEEK;
             }
             let Ok(write) = Write::view(record) else { return false };
             if commit_ts > self.read.version || failure.is_some() {

@@ -116,7 +116,7 @@ fn costs_do_not_grow_with_rollback_and_lock_records() {
 fn one_visit_passes_keys_with_a_short_history() {
     let store = Store::new();
     for key in 0..20 {
-        for at in 0..key {
+        for at in 0..key % 9 {
             store.put_write([key as u8], 2 * at + 2, &put_record(2 * at + 1, "old"));
         }
         store.put_write([key as u8], 100, &put_record(99, "new"));
