@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use icu_properties::props::{
-    BinaryProperty as _, CanonicalCombiningClass, DefaultIgnorableCodePoint,
+    BinaryProperty as _, CanonicalCombiningClass, DefaultIgnorableCodePoint, EmojiModifier,
     EnumeratedProperty as _, ExtendedPictographic, GeneralCategory, JoiningType,
 };
 
@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Returns whether `mark` has a visible effect, given the bytes that follow it.
     fn is_changed_by(&self, mark: char, rest: &[u8]) -> bool {
-        let is_emoji = ExtendedPictographic::for_char;
+        let is_emoji = |c| ExtendedPictographic::for_char(c) || EmojiModifier::for_char(c);
         let joins = |c, side| [JoiningType::DualJoining, side].contains(&JoiningType::for_char(c));
         let is_virama = |c| CanonicalCombiningClass::for_char(c) == CanonicalCombiningClass::Virama;
 
