@@ -154,7 +154,7 @@ test("keys appear as typed and in full, and new events leave the focus alone", a
   await shows(tabs.events, ".timeline li:has(a:focus)", HOSTILE);
 
   const page = await open(`regions?q=${key}`);
-  await shows(page, "#regions tr:has(.match)", /has this key\s*हिन्दी.*….*தமிழ்/);
+  await shows(page, "#regions tr:has(.match)", /has this key\s*हिन्दी\/ผู้ใช้\/தமிழ்[^\\]*…/);
   await page.locator("#regions a").click();
   await shows(page, "td.key", key);
   await page.close();

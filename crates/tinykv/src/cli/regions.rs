@@ -206,9 +206,9 @@ fn show(
             _ => "available".to_owned(),
         }
     };
-    // A table names the keyspace of a boundary outside the selected one, as the dashboard does.
+    // A table names the keyspace of a boundary that is no key of the selected one.
     let boundary = |key: &Bytes, unbounded| {
-        let is_foreign = !key.is_empty() && user_key(key, layout).is_none();
+        let is_foreign = !key.is_empty() && user_key(key, layout).is_none_or(|it| it.is_empty());
         if is_foreign && format == Format::Table {
             keys.whole_boundary(key)
         } else {
