@@ -136,7 +136,9 @@ pub(crate) fn purpose(name: &str) -> String {
     let purpose = match name {
         "balance-leader" => "balancing the leaders",
         "balance-region" => "balancing the data",
-        "transfer-hot-read-leader" | "move-hot-write-peer" => "spreading the load",
+        "transfer-hot-read-leader" | "transfer-hot-write-leader" | "move-hot-write-peer" => {
+            "spreading the load"
+        }
         "evict-leader" => "moving the leader off its store",
         "leave-full-store" | "move-off-low-space-store" => "freeing disk space",
         "move-off-slow-store" => "moving a replica off a slow disk",

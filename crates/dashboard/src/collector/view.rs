@@ -75,7 +75,7 @@ impl View {
             regions: health.regions.count,
             unavailable: health.regions.unavailable,
             under_replicated: health.regions.under_replicated,
-            unsized_stores: live.clone().filter(|(_, stats)| stats.capacity == 0).count(),
+            unsized_stores: live.clone().filter(|(store, _)| store.last_heartbeat_ms == 0).count(),
             level: facts.topology.level.0,
             used_bytes: live.map(|(_, stats)| stats.used).fold(0, u64::saturating_add),
         };

@@ -106,6 +106,13 @@ async fn transactions_page_shows_locks_waits_and_barriers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn overview_is_complete_although_stores_in_memory_have_no_disk() {
+    let cluster = Cluster::builder().in_memory().start().await.unwrap();
+    page_with(&cluster.endpoints()[0], "", &["Cluster healthy", r#"data-status="Live""#]).await;
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn disabled_dashboard_names_its_setting() {
     let builder = Cluster::builder().in_memory().configure(|config| config.http.dashboard = false);
     let cluster = builder.start().await.unwrap();
