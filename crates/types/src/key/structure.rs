@@ -59,10 +59,12 @@ pub fn segment_end(key: &[u8], start: usize) -> usize {
     let text = text.split(char::is_control).next().unwrap_or_default();
     let Some(first) = text.chars().next() else { return key.len().min(start + 1) };
 
+    // `is_alphabetic` alone would cut a word at some combining marks, such as a virama.
+    let ends_word = |c: char| if c.is_ascii() { !c.is_alphabetic() } else { c.is_numeric() };
     let rest = &text[first.len_utf8()..];
     let len = match rest.find(['/', ':']) {
         Some(separator) => separator + 1,
-        None => rest.find(|letter: char| !letter.is_alphabetic()).unwrap_or(rest.len()),
+        None => rest.find(ends_word).unwrap_or(rest.len()),
     };
     start + first.len_utf8() + len
 }
@@ -81,6 +83,7 @@ mod tests {
             (b"user0007", 0, b"user"),
             (b"user", 4, b"user"),
             ("été7".as_bytes(), 0, "été".as_bytes()),
+            ("தமிழ்7".as_bytes(), 0, "தமிழ்".as_bytes()),
             (b"vol\xfdA\0/", 0, b"vol"),
             (b"vol\xfdA\0/", 3, b"vol\xfd"),
             (b"vol\xfdA\0/", 4, b"vol\xfdA"),
