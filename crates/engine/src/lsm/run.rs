@@ -7,7 +7,10 @@ use std::{
 
 use types::KeyRange;
 
-use super::{summary::Size, table::Table};
+use super::{
+    summary::Size,
+    table::{Entry, Table},
+};
 use crate::Result;
 
 /// The part of an SST that lies in a key range. The SST's other entries are invisible.
@@ -44,6 +47,13 @@ impl Slice {
             return None;
         }
         Some(Slice { table: self.table.clone(), range, is_whole: false, size: OnceLock::new() })
+    }
+
+    /// Returns the slice's first entry in the bounded `range`, which must overlap the slice.
+    pub(super) fn first_in(&self, range: &KeyRange) -> Result<Option<Entry>> {
+        let start = (&range.start).max(&self.range.start);
+        let end = (&range.end).min(&self.range.end);
+        Ok(self.table.first_from(start)?.filter(|entry| entry.key.user_key[..] < end[..]))
     }
 
     /// Estimates the size of all of the slice's entries.

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use runtime::blocking::is_probing;
 use rustc_hash::FxHashSet;
 use types::{Bytes, KeyRange, key::successor};
 
@@ -16,6 +17,7 @@ use super::{
 };
 use crate::{
     ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, or_if_corrupt,
+    should_prefetch,
 };
 
 /// The ID of the bottom run.
@@ -129,24 +131,39 @@ impl Runs {
         let range = newest::range(key);
         let hash = filter_hash(ColumnFamily::Write, &range.start);
         let mut candidates = Vec::new();
-        for run in &self.runs {
+        for run in self.runs.iter().rev() {
             for slice in run.slices_in(&range) {
                 if slice.table.may_contain(hash)? {
-                    candidates.push(run.clone());
-                    break;
+                    candidates.push((run, slice));
                 }
             }
         }
-        if candidates.is_empty() {
-            return Ok(None);
+        let as_version = |entry: &Entry| {
+            let version = newest::version_of(key, &entry.key.user_key)?;
+            (!entry.is_tombstone()).then(|| (version, entry.value.clone().into()))
+        };
+
+        // The first entry is nearly always the result, and a search for it costs much less than a
+        // merge. Only a merge reads the blocks of several runs from disk at once.
+        if candidates.len() <= 1 || !(should_prefetch() || is_probing()) {
+            let mut first: Option<Entry> = None;
+            for (_, slice) in &candidates {
+                let entry = slice.first_in(&range)?;
+                // Of two entries for the same key, the earlier one is from the newer run.
+                first = first.into_iter().chain(entry).min_by(|a, b| a.key.user_key.cmp(&b.key.user_key));
+            }
+            let Some(first) = first else { return Ok(None) };
+            if let found @ Some(_) = as_version(&first) {
+                return Ok(found);
+            }
         }
 
-        let mut merge = Merge::new(&candidates, &range, ScanOptions::cached(Direction::Forward))?;
+        let mut runs = Vec::from_iter(candidates.iter().rev().map(|(run, _)| Run::clone(run)));
+        runs.dedup_by_key(|run| run.id);
+        let mut merge = Merge::new(&runs, &range, ScanOptions::cached(Direction::Forward))?;
         while let Some(entry) = merge.entry() {
-            if !entry.is_tombstone()
-                && let Some(version) = newest::version_of(key, &entry.key.user_key)
-            {
-                return Ok(Some((version, entry.value.clone().into())));
+            if let found @ Some(_) = as_version(entry) {
+                return Ok(found);
             }
             merge.advance()?;
         }

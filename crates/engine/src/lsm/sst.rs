@@ -118,6 +118,16 @@ impl Sst {
 
     /// Returns the entry for `key`, without consulting the Bloom filter.
     pub(super) fn get(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Entry>> {
+        Ok(self.data_block(key)?.and_then(|block| block.get(key)))
+    }
+
+    /// Returns the first entry at or after `key`.
+    pub(super) fn first_from(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Entry>> {
+        Ok(self.data_block(key)?.and_then(|block| block.first_from(key)))
+    }
+
+    /// Returns the first data block that has a key at or after `key`.
+    fn data_block(self: &Arc<Sst>, key: &[u8]) -> Result<Option<SortedBlock>> {
         let top_index = self.top_index()?;
         let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
         let [index] = self.handles(partition)?;
@@ -129,7 +139,7 @@ impl Sst {
         let [data] = self.handles(target)?;
         let read = || self.read_missing(data, BlockKind::Data);
         match self.caches.blocks.get_or_read((self.identity.id, data.offset), read) {
-            Ok(data) => Ok(SortedBlock::new(data).get(key)),
+            Ok(data) => Ok(Some(SortedBlock::new(data))),
             Err(error) => Err(self.report_at(key, &[&top_index, &index], error)),
         }
     }

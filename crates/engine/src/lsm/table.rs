@@ -168,6 +168,11 @@ impl Table {
         self.sst.get(key).map_err(|error| self.report(error))
     }
 
+    /// Returns the first entry at or after `key`.
+    pub(super) fn first_from(&self, key: &[u8]) -> Result<Option<Entry>> {
+        self.sst.first_from(key).map_err(|error| self.report(error))
+    }
+
     /// Returns false if no key has the [`sst::filter_hash`] `hash`.
     pub(super) fn may_contain(&self, hash: u64) -> Result<bool> {
         self.sst.may_contain(hash).or_else(|error| self.tolerate(error).map(|()| true))

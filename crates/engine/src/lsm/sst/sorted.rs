@@ -49,6 +49,13 @@ impl SortedBlock {
         self.0.point_read(key, SeqNo::MAX)
     }
 
+    /// Returns the first entry at or after `key`.
+    pub(super) fn first_from(&self, key: &[u8]) -> Option<Entry> {
+        let mut items = self.0.iter();
+        items.seek(key);
+        Some(items.next()?.materialize(self.0.as_slice()))
+    }
+
     /// Returns the last key and the handle of each target of an index, starting with the target
     /// that may hold `key`.
     pub(super) fn targets_from(
