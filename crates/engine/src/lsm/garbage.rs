@@ -10,7 +10,6 @@ use super::{
     planner::Load,
     runs::{self, BOTTOM, Runs},
     summary::{Chunk, Summary},
-    table::Entry,
 };
 use crate::{Result, TOMBSTONES_MAX};
 
@@ -170,7 +169,7 @@ fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
     let mut probed = 0_u128;
     for (age, key, entries) in samples.iter().step_by(samples.len().div_ceil(PROBES_MAX).max(1)) {
         let older = runs::newest_entry(&runs.all()[..*age], key)?;
-        let bytes = older.map_or(0, |older: Entry| key.len() + older.value.len());
+        let bytes = older.map_or(0, |older| key.len() + older.value().len());
         hidden += bytes as u128 * u128::from(*entries);
         probed += u128::from(*entries);
     }

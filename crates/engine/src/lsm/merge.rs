@@ -3,21 +3,23 @@
 
 use std::{cmp::Ordering, ops::Range, sync::Arc};
 
-use types::KeyRange;
+use types::{Bytes, KeyRange};
 
 use super::{
     run::{Run, Slice},
-    table::{Entries, Entry, ScanOptions},
+    sst::Cursor,
+    table::{Entries, ScanOptions},
 };
 use crate::{Direction, Error, Result, Visitor, prefetch};
 
 /// A cursor that moves in one direction over a key range of several runs.
 pub(super) struct Merge {
     direction: Direction,
-    /// The next entry of each run that is not exhausted. The order is that of iteration, and the
-    /// newest run comes first among equal keys. With so few runs, a sorted list is faster than a
-    /// heap.
-    heads: Vec<(Entry, Box<RunCursor>)>,
+    /// The runs that are not exhausted, sorted by their current entries. The order is that of
+    /// iteration, and the newest run comes first among equal keys. With so few runs, a sorted list
+    /// is faster than a heap.
+    #[expect(clippy::vec_box, reason = "a cursor is large, and sorting moves it")]
+    heads: Vec<Box<RunCursor>>,
 }
 
 impl Merge {
@@ -48,14 +50,12 @@ impl Merge {
                 range: range.clone(),
                 options,
                 open: None,
-                peeked: None,
             });
-            match cursor.next() {
-                Ok(Some(entry)) => {
-                    merge.heads.insert(0, (entry, cursor));
-                    merge.sort_first();
+            match cursor.settle(false) {
+                Ok(is_valid) => {
+                    merge.heads.insert(0, cursor);
+                    merge.reorder(0, is_valid);
                 }
-                Ok(None) => {}
                 Err(Error::NotInMemory) if runtime::blocking::is_probing() => is_complete = false,
                 Err(error) => return Err(error),
             }
@@ -68,79 +68,95 @@ impl Merge {
     }
 
     /// Returns the current entry, or `None` at the end of the range.
-    pub(super) fn entry(&self) -> Option<&Entry> {
-        self.heads.first().map(|(entry, _)| entry)
+    #[inline]
+    pub(super) fn entry(&self) -> Option<&Cursor> {
+        self.heads.first().map(|run| run.entry())
     }
 
-    /// Moves to the next key, and returns the entry that was current before.
-    pub(super) fn advance(&mut self) -> Result<Option<Entry>> {
+    /// Moves to the next key. After an error in any move, the cursor must be dropped.
+    pub(super) fn advance(&mut self) -> Result<()> {
         self.advance_with(|_| {})
     }
 
-    /// Like [`advance`](Merge::advance), and shows `on_read` each entry of the key.
+    /// Like [`advance`](Merge::advance), and shows `on_read` each entry of the current key.
     #[inline]
-    pub(super) fn advance_with(
-        &mut self,
-        mut on_read: impl FnMut(&Entry),
-    ) -> Result<Option<Entry>> {
-        let Some(entry) = self.pop()? else { return Ok(None) };
-        on_read(&entry);
-        while let Some(older) = self.entry().filter(|it| it.key.user_key == entry.key.user_key) {
-            on_read(older);
-            self.pop()?;
-        }
-        Ok(Some(entry))
-    }
-
-    /// Offers `visitor` the values after the current entry, as long as they come from the same SST
-    /// and are before `end`. The next [`advance`](Merge::advance) skips those that it accepts.
-    pub(super) fn visit_following(
-        &mut self,
-        end: Option<&[u8]>,
-        visitor: &mut Visitor<'_>,
-    ) -> Result<()> {
-        let [(_, run), others @ ..] = &mut self.heads[..] else { return Ok(()) };
-        let Some((range, entries)) = &mut run.open else { return Ok(()) };
-        if self.direction == Direction::Backward || run.options.since > 0 {
-            return Ok(());
+    pub(super) fn advance_with(&mut self, mut on_read: impl FnMut(&Cursor)) -> Result<()> {
+        // The first run moves last, because the others compare their keys with its key.
+        while let [newest, older, ..] = &mut self.heads[..]
+            && older.entry().key() == newest.entry().key()
+        {
+            on_read(older.entry());
+            let is_valid = older.advance()?;
+            self.reorder(1, is_valid);
         }
 
-        let next_head = others.first().map(|(entry, _)| &entry.key.user_key[..]);
-        let end = end.into_iter().chain(next_head).fold(&range.end[..], Ord::min);
-        run.peeked = entries.visit(end, visitor)?.filter(|it| it.key.user_key[..] < range.end[..]);
-        if run.peeked.is_none() {
-            run.open = None;
+        if let Some(newest) = self.heads.first_mut() {
+            on_read(newest.entry());
+            let is_valid = newest.advance()?;
+            self.reorder(0, is_valid);
         }
         Ok(())
     }
 
-    /// Removes the first head, and replaces it with the next entry of the same run.
-    fn pop(&mut self) -> Result<Option<Entry>> {
-        let Some((entry, cursor)) = self.heads.first_mut() else { return Ok(None) };
-        let Some(next) = cursor.next()? else { return Ok(Some(self.heads.remove(0).0)) };
-        let entry = std::mem::replace(entry, next);
-        self.sort_first();
-        Ok(Some(entry))
+    /// Moves a forward scan ahead to the first key at or after `key`.
+    pub(super) fn seek(&mut self, key: &[u8]) -> Result<()> {
+        while let Some(run) = self.heads.first_mut().filter(|run| run.entry().key() < key) {
+            let is_valid = run.seek(key)?;
+            self.reorder(0, is_valid);
+        }
+        Ok(())
     }
 
-    /// Moves the first head to its sorted position.
-    fn sort_first(&mut self) {
-        for index in 1..self.heads.len() {
-            let (a, a_run) = &self.heads[index - 1];
-            let (b, b_run) = &self.heads[index];
+    /// Returns the number of runs in which a [`seek`](Merge::seek) to `key` needs another block.
+    pub(super) fn runs_far_from(&self, key: &[u8]) -> usize {
+        let open = self.heads.iter().filter_map(|run| run.open.as_ref());
+        open.filter(|(_, entries)| !entries.block_reaches(key)).count()
+    }
+
+    /// Moves a forward scan past the values before `end` that `visitor` accepts, starting with the
+    /// current entry.
+    pub(super) fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<()> {
+        while let Some(first) = self.heads.first().filter(|run| run.entry().offer(end, visitor)) {
+            let run_id = first.run_id;
+            self.advance()?;
+
+            // A run that has had two keys in a row probably has more. Up to the next key of
+            // another run, it needs no comparisons with the others.
+            if let [run, others @ ..] = &mut self.heads[..]
+                && run.run_id == run_id
+                && run.options.since == 0
+            {
+                let next_key = others.first().map(|other| other.entry().key());
+                let is_valid = run.visit(end.into_iter().chain(next_key).min(), visitor)?;
+                self.reorder(0, is_valid);
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the order after the run at `index` has moved, or removes the run if it has ended.
+    #[inline]
+    fn reorder(&mut self, index: usize, is_valid: bool) {
+        if !is_valid {
+            self.heads.remove(index);
+            return;
+        }
+
+        for next in index + 1..self.heads.len() {
+            let (a, b) = (&self.heads[next - 1], &self.heads[next]);
             let by_key = match self.direction {
-                Direction::Forward => a.key.user_key[..].cmp(&b.key.user_key),
-                Direction::Backward => b.key.user_key[..].cmp(&a.key.user_key),
+                Direction::Forward => a.entry().key().cmp(b.entry().key()),
+                Direction::Backward => b.entry().key().cmp(a.entry().key()),
             };
-            if by_key.then(b_run.run_id.cmp(&a_run.run_id)) == Ordering::Less {
+            if by_key.then(b.run_id.cmp(&a.run_id)) == Ordering::Less {
                 return;
             }
-            self.heads.swap(index - 1, index);
+            self.heads.swap(next - 1, next);
         }
     }
 }
 
-/// Reads one run, with at most one SST open at a time.
+/// Reads one run, with at most one SST open at a time. Each move returns false if no entry is left.
 struct RunCursor {
     run_id: u64,
     slices: Arc<Vec<Slice>>,
@@ -150,40 +166,73 @@ struct RunCursor {
     options: ScanOptions,
     /// The part of the open slice to read, and its SST's cursor.
     open: Option<(KeyRange, Entries)>,
-    /// An entry that has been read but not yet returned.
-    peeked: Option<Entry>,
 }
 
 impl RunCursor {
-    fn next(&mut self) -> Result<Option<Entry>> {
-        if self.peeked.is_some() { Ok(self.peeked.take()) } else { self.read() }
+    #[inline]
+    fn entry(&self) -> &Cursor {
+        self.open.as_ref().expect("the run must be at an entry").1.entry()
     }
 
-    fn read(&mut self) -> Result<Option<Entry>> {
+    #[inline]
+    fn advance(&mut self) -> Result<bool> {
+        let (_, entries) = self.open.as_mut().expect("the run must be at an entry");
+        let is_valid = entries.advance()?;
+        self.settle(is_valid)
+    }
+
+    fn seek(&mut self, key: &[u8]) -> Result<bool> {
+        let (range, entries) = self.open.as_mut().expect("the run must be at an entry");
+        if key < &range.end[..] {
+            let is_valid = entries.seek(key)?;
+            return self.settle(is_valid);
+        }
+        if !self.range.contains(key) {
+            return Ok(false);
+        }
+
+        self.range.start = Bytes::copy_from_slice(key);
+        let unopened = &self.slices[self.unopened.clone()];
+        self.unopened.start += unopened.partition_point(|slice| &slice.range.end[..] <= key);
+        self.settle(false)
+    }
+
+    /// Like [`Merge::visit`], but also stops after the open slice.
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        let (range, entries) = self.open.as_mut().expect("the run must be at an entry");
+        let is_valid = entries.visit(end.into_iter().fold(&range.end[..], Ord::min), visitor)?;
+        self.settle(is_valid)
+    }
+
+    /// Moves on until the current entry belongs to the scan. `is_valid` is the result of the last
+    /// move in the open slice.
+    #[inline]
+    fn settle(&mut self, mut is_valid: bool) -> Result<bool> {
         let ScanOptions { direction, since, .. } = self.options;
         loop {
-            if let Some((range, entries)) = &mut self.open {
-                let is_inside = |entry: &Entry| match direction {
-                    Direction::Forward => entry.key.user_key[..] < range.end[..],
-                    Direction::Backward => entry.key.user_key[..] >= range.start[..],
+            while is_valid && let Some((range, entries)) = &mut self.open {
+                let is_inside = match direction {
+                    Direction::Forward => entries.entry().key() < &range.end[..],
+                    Direction::Backward => entries.entry().key() >= &range.start[..],
                 };
-                match entries.next()?.filter(is_inside) {
-                    None => self.open = None,
-                    Some(entry) if entry.key.seqno < since => continue,
-                    entry => return Ok(entry),
+                if is_inside && entries.entry().sequence() >= since {
+                    return Ok(true);
                 }
+                is_valid = is_inside && entries.advance()?;
             }
 
             // The open slice is exhausted, or none is open yet. Open the next one.
+            self.open = None;
             let index = match direction {
                 Direction::Forward => self.unopened.next(),
                 Direction::Backward => self.unopened.next_back(),
             };
-            let Some(index) = index else { return Ok(None) };
+            let Some(index) = index else { return Ok(false) };
             let slice = &self.slices[index];
             if slice.table.properties.sequence_max >= since {
                 let range = slice.range.intersect(&self.range);
-                let entries = slice.table.entries(&range, self.options)?;
+                let mut entries = slice.table.entries(&range, self.options)?;
+                is_valid = entries.advance()?;
                 self.open = Some((range, entries));
             }
         }

@@ -7,10 +7,7 @@ use std::{
 
 use types::KeyRange;
 
-use super::{
-    summary::Size,
-    table::{Entry, Table},
-};
+use super::{sst::Cursor, summary::Size, table::Table};
 use crate::Result;
 
 /// The part of an SST that lies in a key range. The SST's other entries are invisible.
@@ -50,10 +47,10 @@ impl Slice {
     }
 
     /// Returns the slice's first entry in the bounded `range`, which must overlap the slice.
-    pub(super) fn first_in(&self, range: &KeyRange) -> Result<Option<Entry>> {
+    pub(super) fn first_in(&self, range: &KeyRange) -> Result<Option<Cursor>> {
         let start = (&range.start).max(&self.range.start);
         let end = (&range.end).min(&self.range.end);
-        Ok(self.table.first_from(start)?.filter(|entry| entry.key.user_key[..] < end[..]))
+        Ok(self.table.first_from(start)?.filter(|entry| entry.key() < &end[..]))
     }
 
     /// Estimates the size of all of the slice's entries.

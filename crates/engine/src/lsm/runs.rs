@@ -11,9 +11,9 @@ use super::{
     merge::Merge,
     planner::SWEEP_RATIO,
     run::{Run, Slice},
-    sst::filter_hash,
+    sst::{Cursor, filter_hash},
     summary::Size,
-    table::{Entry, ScanOptions},
+    table::ScanOptions,
 };
 use crate::{
     ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, or_if_corrupt,
@@ -138,19 +138,19 @@ impl Runs {
                 }
             }
         }
-        let as_version = |entry: &Entry| {
-            let version = newest::version_of(key, &entry.key.user_key)?;
-            (!entry.is_tombstone()).then(|| (version, entry.value.clone().into()))
+        let as_version = |entry: &Cursor| {
+            let version = newest::version_of(key, entry.key())?;
+            (!entry.is_tombstone()).then(|| (version, entry.value_bytes()))
         };
 
         // The first entry is nearly always the result, and a search for it costs much less than a
         // merge. Only a merge reads the blocks of several runs from disk at once.
         if candidates.len() <= 1 || !(should_prefetch() || is_probing()) {
-            let mut first: Option<Entry> = None;
+            let mut first: Option<Cursor> = None;
             for (_, slice) in &candidates {
                 let entry = slice.first_in(&range)?;
                 // Of two entries for the same key, the earlier one is from the newer run.
-                first = first.into_iter().chain(entry).min_by(|a, b| a.key.user_key.cmp(&b.key.user_key));
+                first = first.into_iter().chain(entry).min_by(|a, b| a.key().cmp(b.key()));
             }
             let Some(first) = first else { return Ok(None) };
             if let found @ Some(_) = as_version(&first) {
@@ -172,7 +172,7 @@ impl Runs {
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let entry = newest_entry(&self.runs, key)?;
-        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value.into()))
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value_bytes()))
     }
 
     /// Like [`get`](Runs::get), for a key that is expected to exist. It skips the filters of the
@@ -184,7 +184,7 @@ impl Runs {
         {
             entry = slice.table.get_unfiltered(key)?;
         }
-        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value.into()))
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value_bytes()))
     }
 
     /// Adds a new newest run, unless `slices` is empty.
@@ -297,7 +297,7 @@ impl Runs {
 }
 
 /// Returns the entry for `key` in the newest of `runs` that has one.
-pub(super) fn newest_entry(runs: &[Run], key: &[u8]) -> Result<Option<Entry>> {
+pub(super) fn newest_entry(runs: &[Run], key: &[u8]) -> Result<Option<Cursor>> {
     let slices = runs.iter().rev().filter_map(|run| run.find(key));
     slices.map(|slice| slice.table.get(key)).find_map(Result::transpose).transpose()
 }
@@ -353,7 +353,7 @@ fn has_key(runs: &[Run], range: &KeyRange) -> Result<bool> {
 /// Returns the first key in `direction` that `runs` hold in `range`. The key may have a tombstone.
 fn first_key(runs: &[Run], range: &KeyRange, direction: Direction) -> Result<Option<Bytes>> {
     let merge = Merge::new(runs, range, ScanOptions::cached(direction))?;
-    Ok(merge.entry().map(|entry| Bytes::copy_from_slice(&entry.key.user_key)))
+    Ok(merge.entry().map(|entry| Bytes::copy_from_slice(entry.key())))
 }
 
 /// Returns the part of `slice` from its first key in `range` to its last key in `range`, or `None`

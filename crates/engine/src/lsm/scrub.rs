@@ -94,12 +94,10 @@ impl Core {
         let mut scan = || {
             let options = ScanOptions { class: Class::Scrub, ..ScanOptions::UNCACHED };
             let mut entries = table.entries(range, options)?;
-            while let Some(entry) = entries.next()?
-                && range.contains(&entry.key.user_key)
-            {
-                bytes += (entry.key.user_key.len() + entry.value.len()) as f64 * density;
+            while entries.advance()? && range.contains(entries.entry().key()) {
+                bytes += entries.entry().bytes() as f64 * density;
                 if bytes >= bytes_max as f64 {
-                    return Ok(successor(&entry.key.user_key));
+                    return Ok(successor(entries.entry().key()));
                 }
             }
             Ok(range.end.clone())

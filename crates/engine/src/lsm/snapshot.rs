@@ -2,21 +2,14 @@
 
 use std::{fmt, sync::Arc};
 
+use runtime::blocking::is_probing;
 use types::{Bytes, KeyRange, key::successor};
 
-use super::{
-    Core, Version,
-    merge::Merge,
-    table::{Entry, ScanOptions},
-};
+use super::{Core, Version, merge::Merge, sst::Cursor, table::ScanOptions};
 use crate::{
-    Caching, ColumnFamily, Direction, Iter, Result, Snapshot, Visitor, is_before, pacer::Class,
-    visible::Visible,
+    Caching, ColumnFamily, Direction, Iter, Result, Snapshot, Visitor, pacer::Class,
+    should_prefetch, visible::Visible,
 };
-
-/// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
-/// new position costs about as much as this many steps.
-const SEEK_STEPS_MAX: usize = 8;
 
 /// A snapshot. SSTs are immutable, so a snapshot is just a reference to the version that was
 /// current when it was taken.
@@ -97,8 +90,8 @@ impl fmt::Debug for LsmSnapshot {
     }
 }
 
-/// An iterator over the values and tombstones of a column family. A seek or a change of direction
-/// opens a new [`Merge`].
+/// An iterator over the values and tombstones of a column family. A backward seek or a change of
+/// direction opens a new [`Merge`].
 struct LsmIter {
     snapshot: LsmSnapshot,
     cf: ColumnFamily,
@@ -120,10 +113,10 @@ impl LsmIter {
         Ok(self.check_end())
     }
 
-    fn step(&mut self) -> Result<bool> {
+    fn move_with(&mut self, how: impl FnOnce(&mut Merge) -> Result<()>) -> Result<bool> {
         let Some(merge) = &mut self.merge else { return Ok(false) };
-        let advanced = self.snapshot.core.checked(|| merge.advance().map(drop));
-        advanced.inspect_err(|_| self.merge = None)?;
+        let moved = self.snapshot.core.checked(|| how(merge));
+        moved.inspect_err(|_| self.merge = None)?;
         Ok(self.check_end())
     }
 
@@ -139,18 +132,21 @@ impl LsmIter {
         self.merge.as_ref().map(Merge::direction)
     }
 
-    fn entry(&self) -> &Entry {
+    fn entry(&self) -> &Cursor {
         self.merge.as_ref().and_then(Merge::entry).expect("iterator must be valid")
     }
 }
 
 impl Iter for LsmIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        if self.direction() == Some(Direction::Forward) && self.key() <= key {
-            for _ in 0..SEEK_STEPS_MAX {
-                if key <= self.key() || !self.step()? {
-                    return Ok(self.valid());
-                }
+        if let Some(merge) = &self.merge
+            && merge.direction() == Direction::Forward
+            && self.key() <= key
+        {
+            // Only a new merge reads the blocks of several runs from disk at once.
+            let is_cold = should_prefetch() || is_probing();
+            if !is_cold || merge.runs_far_from(key) <= 1 {
+                return self.move_with(|merge| merge.seek(key));
             }
         }
         self.open(&KeyRange::new(Bytes::copy_from_slice(key), ""), Direction::Forward)
@@ -171,7 +167,7 @@ impl Iter for LsmIter {
     fn next(&mut self) -> Result<bool> {
         match self.direction() {
             None => Ok(false),
-            Some(Direction::Forward) => self.step(),
+            Some(Direction::Forward) => self.move_with(Merge::advance),
             Some(Direction::Backward) => {
                 self.open(&KeyRange::new(successor(self.key()), ""), Direction::Forward)
             }
@@ -181,7 +177,7 @@ impl Iter for LsmIter {
     fn prev(&mut self) -> Result<bool> {
         match self.direction() {
             None => Ok(false),
-            Some(Direction::Backward) => self.step(),
+            Some(Direction::Backward) => self.move_with(Merge::advance),
             Some(Direction::Forward) => {
                 self.open(&KeyRange::new("", self.key_bytes()), Direction::Backward)
             }
@@ -189,17 +185,10 @@ impl Iter for LsmIter {
     }
 
     fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
-        while self.valid()
-            && !self.is_tombstone()
-            && is_before(self.key(), end)
-            && visitor(self.key(), self.value())
-        {
-            let merge = self.merge.as_mut().expect("iterator must be valid");
-            let visited = self.snapshot.core.checked(|| merge.visit_following(end, visitor));
-            visited.inspect_err(|_| self.merge = None)?;
-            self.next()?;
+        if self.direction() == Some(Direction::Backward) {
+            self.open(&KeyRange::new(self.key_bytes(), ""), Direction::Forward)?;
         }
-        Ok(self.valid())
+        self.move_with(|merge| merge.visit(end, visitor))
     }
 
     fn valid(&self) -> bool {
@@ -211,22 +200,18 @@ impl Iter for LsmIter {
     }
 
     fn key(&self) -> &[u8] {
-        &self.entry().key.user_key
+        self.entry().key()
     }
 
     fn value(&self) -> &[u8] {
-        &self.entry().value
+        self.entry().value()
     }
 
     fn sequence(&self) -> u64 {
-        self.entry().key.seqno
-    }
-
-    fn key_bytes(&self) -> Bytes {
-        self.entry().key.user_key.clone().into()
+        self.entry().sequence()
     }
 
     fn value_bytes(&self) -> Bytes {
-        self.entry().value.clone().into()
+        self.entry().value_bytes()
     }
 }

@@ -36,17 +36,15 @@ pub(super) use self::{
     builder::Builder,
     entries::Entries,
     file::PacedFile,
+    sorted::Cursor,
 };
 use self::{
     block::{Fault, HANDLE_BYTES, Handle, TRAILER_BYTES},
     file::BlockKind,
     sorted::SortedBlock,
 };
-use super::{caches::Caches, summary::Summary, table::Entry};
+use super::{caches::Caches, summary::Summary};
 use crate::{ColumnFamily, Error, Result, VERSION_BYTES, pacer::Class};
-
-/// The number of buckets per key in a data block's hash index, which speeds up point reads.
-pub(super) const HASH_RATIO: f32 = 1.33;
 
 /// Identifies the format. It follows the handles in the footer.
 const MAGIC: &[u8; 8] = b"tinySST1";
@@ -116,30 +114,20 @@ impl Sst {
         }
     }
 
-    /// Returns the entry for `key`, without consulting the Bloom filter.
-    pub(super) fn get(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Entry>> {
-        Ok(self.data_block(key)?.and_then(|block| block.get(key)))
-    }
-
-    /// Returns the first entry at or after `key`.
-    pub(super) fn first_from(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Entry>> {
-        Ok(self.data_block(key)?.and_then(|block| block.first_from(key)))
-    }
-
-    /// Returns the first data block that has a key at or after `key`.
-    fn data_block(self: &Arc<Sst>, key: &[u8]) -> Result<Option<SortedBlock>> {
+    /// Returns the first entry at or after `key`, without consulting the Bloom filter.
+    pub(super) fn first_from(self: &Arc<Sst>, key: &[u8]) -> Result<Option<Cursor>> {
         let top_index = self.top_index()?;
-        let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
-        let [index] = self.handles(partition)?;
+        let Some(partition) = top_index.target_for(key) else { return Ok(None) };
+        let [index] = self.handles(partition.handle)?;
         let index = self.cached_index(index);
         let index = index.map_err(|error| self.report_at(key, &[&top_index], error))?;
 
         let index = SortedBlock::new(index);
-        let Some((_, target)) = index.targets_from(key).next() else { return Ok(None) };
-        let [data] = self.handles(target)?;
+        let Some(target) = index.target_for(key) else { return Ok(None) };
+        let [data] = self.handles(target.handle)?;
         let read = || self.read_missing(data, BlockKind::Data);
         match self.caches.blocks.get_or_read((self.identity.id, data.offset), read) {
-            Ok(data) => Ok(Some(SortedBlock::new(data))),
+            Ok(data) => Ok(SortedBlock::new(data).first_from(key)),
             Err(error) => Err(self.report_at(key, &[&top_index, &index], error)),
         }
     }
@@ -187,12 +175,13 @@ impl Sst {
         }
 
         let Some(top_index) = evict(footer.top_index) else { return };
-        for (_, partition) in SortedBlock::new(top_index).targets_from(&[]) {
-            let Some(index) = Handle::decode(partition).and_then(|[index]| evict(index)) else {
+        for partition in SortedBlock::new(top_index).targets() {
+            let Some(index) = Handle::decode(partition.handle).and_then(|[index]| evict(index))
+            else {
                 continue;
             };
-            for (_, target) in SortedBlock::new(index).targets_from(&[]) {
-                if let Some([data]) = Handle::decode(target) {
+            for target in SortedBlock::new(index).targets() {
+                if let Some([data]) = Handle::decode(target.handle) {
                     self.caches.blocks.remove((self.identity.id, data.offset));
                 }
             }
@@ -281,7 +270,7 @@ impl Sst {
 
 /// Returns the range of all keys for which `indexes` lead to the same block as for `key`.
 fn keys_around(key: &[u8], indexes: &[&SortedBlock]) -> KeyRange {
-    let bounds = || indexes.iter().flat_map(|index| index.targets_from(&[])).map(|(last, _)| last);
+    let bounds = || indexes.iter().flat_map(|index| index.targets()).map(|it| it.last_key);
     let start = bounds().filter(|last| *last < key).max().map(successor);
     let end = bounds().filter(|last| *last >= key).min().map(successor);
     KeyRange::new(start.unwrap_or_default(), end.unwrap_or_default())

@@ -20,7 +20,8 @@ use super::{
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
     space::Purpose,
-    table::{Entry, ScanOptions, entry_bytes},
+    sst::Cursor,
+    table::{ScanOptions, entry_bytes},
     writer::{Output, write_tables},
 };
 use crate::{ColumnFamily, Error, Result};
@@ -173,8 +174,8 @@ impl Core {
 
         let started_at = self.compactor.now();
         let mut chunk = Chunk::default();
-        let mut on_read = |entry: &Entry| {
-            if let Some(bytes) = chunk.add(entry_bytes(entry)) {
+        let mut on_read = |entry: &Cursor| {
+            if let Some(bytes) = chunk.add(entry.bytes()) {
                 let is_moving = self.files.caches.pacer.is_moving();
                 self.compactor
                     .record(|meter, now, _| meter.on_compacted(now, started_at, bytes, is_moving));
@@ -194,11 +195,12 @@ impl Core {
                 if self.compactor.is_closed() {
                     return Some(Err(Error::Interrupted));
                 }
-                let entry = match merge.advance_with(&mut on_read).transpose()? {
-                    Ok(entry) if entry.is_tombstone() && is_bottom => continue,
-                    Ok(entry) => entry,
-                    error => return Some(error),
-                };
+                let entry = Some(merge.entry()?).filter(|it| !(it.is_tombstone() && is_bottom));
+                let entry = entry.map(Cursor::to_entry);
+                if let Err(error) = merge.advance_with(&mut on_read) {
+                    return Some(Err(error));
+                }
+                let Some(entry) = entry else { continue };
 
                 written += entry_bytes(&entry);
                 // Flushes and other steps use the same disk, so check it as the output grows.

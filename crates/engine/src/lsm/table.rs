@@ -12,7 +12,7 @@ use types::KeyRange;
 use super::{
     caches::Caches,
     damage::TableKey,
-    sst::{self, Identity, Sst},
+    sst::{self, Cursor, Identity, Sst},
     summary::{Size, Summary},
 };
 use crate::{ColumnFamily, Direction, Error, Result, Visitor, pacer::Class};
@@ -92,20 +92,33 @@ pub(super) struct Table {
     caches: Arc<Caches>,
 }
 
-/// A cursor over an SST. It may also return entries beyond the range and before
-/// [`ScanOptions::since`].
+/// An [`sst::Entries`] that reports its errors. It may also stop at entries beyond the range and
+/// before [`ScanOptions::since`].
 pub(super) struct Entries {
     table: Arc<Table>,
     cursor: sst::Entries,
 }
 
 impl Entries {
-    pub(super) fn next(&mut self) -> Result<Option<Entry>> {
-        self.cursor.next().map_err(|error| self.table.report(error))
+    #[inline]
+    pub(super) fn entry(&self) -> &Cursor {
+        self.cursor.entry()
     }
 
-    /// Like [`next`](Entries::next), but may skip values before `end` that `visitor` accepts.
-    pub(super) fn visit(&mut self, end: &[u8], visitor: &mut Visitor<'_>) -> Result<Option<Entry>> {
+    #[inline]
+    pub(super) fn advance(&mut self) -> Result<bool> {
+        self.cursor.advance().map_err(|error| self.table.report(error))
+    }
+
+    pub(super) fn block_reaches(&self, key: &[u8]) -> bool {
+        self.cursor.block_reaches(key)
+    }
+
+    pub(super) fn seek(&mut self, key: &[u8]) -> Result<bool> {
+        self.cursor.seek(key).map_err(|error| self.table.report(error))
+    }
+
+    pub(super) fn visit(&mut self, end: &[u8], visitor: &mut Visitor<'_>) -> Result<bool> {
         self.cursor.visit(end, visitor).map_err(|error| self.table.report(error))
     }
 }
@@ -156,7 +169,7 @@ impl Table {
     }
 
     /// Returns the entry for `key`.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Cursor>> {
         if !self.may_contain(sst::filter_hash(self.cf, key))? {
             return Ok(None);
         }
@@ -164,12 +177,12 @@ impl Table {
     }
 
     /// Like [`get`](Table::get), without consulting the Bloom filter.
-    pub(super) fn get_unfiltered(&self, key: &[u8]) -> Result<Option<Entry>> {
-        self.sst.get(key).map_err(|error| self.report(error))
+    pub(super) fn get_unfiltered(&self, key: &[u8]) -> Result<Option<Cursor>> {
+        Ok(self.first_from(key)?.filter(|entry| entry.key() == key))
     }
 
     /// Returns the first entry at or after `key`.
-    pub(super) fn first_from(&self, key: &[u8]) -> Result<Option<Entry>> {
+    pub(super) fn first_from(&self, key: &[u8]) -> Result<Option<Cursor>> {
         self.sst.first_from(key).map_err(|error| self.report(error))
     }
 

@@ -1,33 +1,27 @@
 //! Scans a key range of an SST.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use types::{Bytes, KeyRange};
 
 use super::{
     Sst, keys_around,
     readahead::Readahead,
-    sorted::{Cursor, Puts, SortedBlock},
+    sorted::{Cursor, SortedBlock, Target},
 };
-use crate::{
-    Direction, Error, Result, Visitor, cpu_cache,
-    lsm::table::{Entry, ScanOptions},
-};
+use crate::{Direction, Error, Result, Visitor, cpu_cache, lsm::table::ScanOptions};
 
-/// A cursor that starts at one end of a bounded range. It stops reading blocks at the other end,
-/// but returns the rest of the last block.
+/// A cursor that starts before one end of a bounded range. It stops reading blocks at the other
+/// end, but returns the rest of the last block. Each move returns false if no entry is left.
 pub(in crate::lsm) struct Entries {
     sst: Arc<Sst>,
+    /// A seek that leaves the current data block raises the start.
     range: KeyRange,
     options: ScanOptions,
     partitions: Targets,
     blocks: Option<Targets>,
-    /// The unread entries of the current data block are in one of these two cursors.
-    puts: Option<Puts>,
+    /// The current entry. It is `None` until a scan or a seek has found its first block.
     data: Option<Cursor>,
-    /// The last key of the current data block. It is empty before the first block.
-    last_key: Bytes,
-    key_buffer: Vec<u8>,
     readahead: Readahead,
 }
 
@@ -39,82 +33,84 @@ impl Entries {
     ) -> Result<Entries> {
         let partitions = Targets::new(sst.top_index()?, &range, options.direction);
         let readahead = Readahead::default();
-        Ok(Entries {
-            sst,
-            range,
-            options,
-            partitions,
-            blocks: None,
-            puts: None,
-            data: None,
-            last_key: Bytes::new(),
-            key_buffer: Vec::new(),
-            readahead,
-        })
+        Ok(Entries { sst, range, options, partitions, blocks: None, data: None, readahead })
     }
 
-    pub(in crate::lsm) fn next(&mut self) -> Result<Option<Entry>> {
-        let ScanOptions { direction, since, .. } = self.options;
-        loop {
-            let entry = self.visit_puts(None, |_, _| false);
-            let entry = entry.or_else(|| self.data.as_mut()?.next(direction, since));
-            if entry.is_some() || !self.open_next_block()? {
-                return Ok(entry);
-            }
-        }
-    }
-
-    /// Continues a forward scan of all entries. See [`Cursor::visit`].
-    pub(in crate::lsm) fn visit(
-        &mut self,
-        end: &[u8],
-        visitor: &mut Visitor<'_>,
-    ) -> Result<Option<Entry>> {
-        loop {
-            let end = Some(end).filter(|end| self.last_key >= *end);
-            let entry = self.visit_puts(end, &mut *visitor);
-            let entry =
-                entry.or_else(|| self.data.as_mut()?.visit(end, &mut self.key_buffer, visitor));
-            if entry.is_some() || !self.open_next_block()? {
-                return Ok(entry);
-            }
-        }
-    }
-
-    /// Calls [`Puts::visit`]. After the last put, leaves the rest of the block to `data`.
+    /// Returns the current entry. The last move must have returned true.
     #[inline]
-    fn visit_puts(
-        &mut self,
-        end: Option<&[u8]>,
-        visitor: impl FnMut(&[u8], &[u8]) -> bool,
-    ) -> Option<Entry> {
-        let entry = self.puts.as_mut()?.visit(end, &mut self.key_buffer, visitor);
-        if entry.is_none() {
-            self.data = self.puts.take().and_then(Puts::remainder);
-        }
-        entry
+    pub(in crate::lsm) fn entry(&self) -> &Cursor {
+        self.data.as_ref().expect("the cursor must be at an entry")
     }
 
-    /// Moves to the next data block. Returns false if there is none.
-    fn open_next_block(&mut self) -> Result<bool> {
-        let ScanOptions { direction, since, .. } = self.options;
-        let is_first = self.last_key.is_empty();
-        let Some(block) = self.next_data_block()? else { return Ok(false) };
+    /// Moves to the next entry in the direction of the scan.
+    #[inline]
+    pub(in crate::lsm) fn advance(&mut self) -> Result<bool> {
+        let step = |data: &mut Cursor| match self.options.direction {
+            Direction::Forward => data.next(),
+            Direction::Backward => data.prev(),
+        };
+        Ok(self.data.as_mut().is_some_and(step) || self.open_next_block()?)
+    }
 
-        // Each entry's position depends on the previous entry, so a scan of a cached block would
-        // wait for one CPU cache miss after another.
-        if !is_first && self.options.uses_cache() {
-            cpu_cache::prefetch_block(&block);
+    /// Returns true if the current data block has a key at or after `key`.
+    pub(in crate::lsm) fn block_reaches(&self, key: &[u8]) -> bool {
+        self.blocks.as_ref().is_some_and(|blocks| key <= blocks.current().last_key)
+    }
+
+    /// Moves a forward scan ahead to the first entry at or after `key`.
+    pub(in crate::lsm) fn seek(&mut self, key: &[u8]) -> Result<bool> {
+        if self.data.as_mut().is_some_and(|data| data.seek(key)) {
+            return Ok(true);
         }
 
-        let block = SortedBlock::new(block);
         self.data = None;
-        if is_first {
-            self.data.insert(block.cursor()).seek_data(&self.range, direction);
-        } else if direction == Direction::Forward && since == 0 {
-            self.puts = Some(block.puts());
-        } else {
-            self.data = Some(block.cursor());
+        self.range.start = Bytes::copy_from_slice(key);
+        for targets in self.blocks.iter_mut().chain([&mut self.partitions]) {
+            targets.unread.start = targets.index.search(targets.unread.clone(), key);
+        }
+        self.open_next_block()
+    }
+
+    /// Moves a forward scan past the values before `end` that `visitor` accepts, starting with the
+    /// current entry.
+    pub(in crate::lsm) fn visit(&mut self, end: &[u8], visitor: &mut Visitor<'_>) -> Result<bool> {
+        loop {
+            let end = Some(end).filter(|end| self.block_reaches(end));
+            let data = self.data.as_mut().expect("the cursor must be at an entry");
+            loop {
+                if !data.offer(end, visitor) {
+                    return Ok(true);
+                }
+                if !data.next() {
+                    break;
+                }
+            }
+
+            if !self.open_next_block()? {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Moves to the first entry of the scan in the following data blocks.
+    fn open_next_block(&mut self) -> Result<bool> {
+        let mut is_first = self.data.take().is_none();
+        while self.data.is_none() {
+            let Some(block) = self.next_data_block()? else { return Ok(false) };
+
+            // Each entry's position depends on the previous entry, so a scan of a cached block
+            // would wait for one CPU cache miss after another.
+            if !is_first && self.options.uses_cache() {
+                cpu_cache::prefetch_block(&block);
+            }
+
+            let block = SortedBlock::new(block);
+            self.data = match (self.options.direction, std::mem::take(&mut is_first)) {
+                (Direction::Forward, true) => block.first_from(&self.range.start),
+                (Direction::Forward, false) => Some(block.first()),
+                (Direction::Backward, true) => block.last_before(&self.range.end),
+                (Direction::Backward, false) => Some(block.last()),
+            };
         }
         Ok(true)
     }
@@ -124,50 +120,44 @@ impl Entries {
             let blocks = self.blocks.as_mut();
             let Some(target) = blocks.and_then(|blocks| blocks.next(&self.range, self.options))
             else {
-                match self.partitions.next(&self.range, self.options) {
-                    Some(partition) => self.open_partition(&partition)?,
-                    None => return Ok(None),
+                self.blocks = None;
+                let Some(partition) = self.partitions.next(&self.range, self.options) else {
+                    return Ok(None);
+                };
+                let [index] = self.sst.handles(partition.handle)?;
+                let index = if self.options.uses_cache() {
+                    self.sst.cached_index(index)
+                } else {
+                    self.sst.read_block(index, self.options.class)
+                };
+                match index.map(SortedBlock::new) {
+                    Ok(index) => {
+                        self.blocks = Some(Targets::new(index, &self.range, self.options.direction))
+                    }
+                    Err(error) => self.on_unreadable(error)?,
                 }
                 continue;
             };
 
-            let [data] = self.sst.handles(&target.value)?;
+            let [data] = self.sst.handles(target.handle)?;
             match self.readahead.block(&self.sst, data, self.options) {
-                Ok(block) => {
-                    self.last_key = target.key.user_key.into();
-                    return Ok(Some(block));
-                }
-                Err(error) => self.on_unreadable(&target, error)?,
+                Ok(block) => return Ok(Some(block)),
+                Err(error) => self.on_unreadable(error)?,
             }
         }
     }
 
-    fn open_partition(&mut self, partition: &Entry) -> Result<()> {
-        self.blocks = None;
-        let [index] = self.sst.handles(&partition.value)?;
-        let index = if self.options.uses_cache() {
-            self.sst.cached_index(index)
-        } else {
-            self.sst.read_block(index, self.options.class)
-        };
-        let index = match index {
-            Ok(index) => SortedBlock::new(index),
-            Err(error) => return self.on_unreadable(partition, error),
-        };
-        self.blocks = Some(Targets::new(index, &self.range, self.options.direction));
-        Ok(())
-    }
-
-    /// Reports the block that the index entry `target` points to. The scan continues if the block
-    /// only borders on its range.
-    fn on_unreadable(&self, target: &Entry, error: Error) -> Result<()> {
+    /// Reports the block that the innermost index points to. The scan continues if the block only
+    /// borders on its range.
+    fn on_unreadable(&self, error: Error) -> Result<()> {
         if matches!(error, Error::NotInMemory) {
             return Err(error);
         }
 
+        let target = self.blocks.as_ref().unwrap_or(&self.partitions).current();
         let levels = self.blocks.iter().chain([&self.partitions]);
-        let indexes: Vec<_> = levels.map(|targets| targets.cursor.block()).collect();
-        let keys = keys_around(&target.key.user_key, &indexes);
+        let indexes: Vec<_> = levels.map(|targets| &targets.index).collect();
+        let keys = keys_around(target.last_key, &indexes);
 
         let is_needed = keys.overlaps(&self.range);
         let error = self.sst.report(keys, error);
@@ -175,33 +165,47 @@ impl Entries {
     }
 }
 
-/// The unvisited entries of an index.
+/// The entries of an index whose targets overlap the range of a scan.
 struct Targets {
-    cursor: Cursor,
-    is_past_range: bool,
+    index: SortedBlock,
+    unread: Range<usize>,
+    /// The position of the entry that was read last.
+    current: usize,
 }
 
 impl Targets {
     fn new(index: SortedBlock, range: &KeyRange, direction: Direction) -> Targets {
-        let mut cursor = index.cursor();
-        cursor.seek_index(range, direction);
-        Targets { cursor, is_past_range: false }
+        let mut unread = index.positions();
+        match direction {
+            Direction::Forward => unread.start = index.search(unread.clone(), &range.start),
+            Direction::Backward => {
+                unread.end = unread.end.min(index.search(unread.clone(), &range.end) + 1);
+            }
+        }
+        Targets { index, unread, current: 0 }
     }
 
-    /// Returns the next index entry whose target may hold entries for the scan.
-    fn next(&mut self, range: &KeyRange, options: ScanOptions) -> Option<Entry> {
-        while !self.is_past_range {
-            let target = self.cursor.next(options.direction, 0)?;
-            let last_key = &target.key.user_key[..];
+    fn current(&self) -> Target<'_> {
+        self.index.target(self.current)
+    }
+
+    /// Returns the next entry whose target may hold entries for the scan.
+    fn next(&mut self, range: &KeyRange, options: ScanOptions) -> Option<Target<'_>> {
+        loop {
+            self.current = match options.direction {
+                Direction::Forward => self.unread.next()?,
+                Direction::Backward => self.unread.next_back()?,
+            };
+
+            let target = self.index.target(self.current);
             match options.direction {
-                Direction::Forward if last_key >= &range.end[..] => self.is_past_range = true,
-                Direction::Backward if last_key < &range.start[..] => return None,
+                Direction::Forward if target.last_key >= &range.end[..] => self.unread = 0..0,
+                Direction::Backward if target.last_key < &range.start[..] => return None,
                 _ => {}
             }
-            if target.key.seqno >= options.since {
+            if target.sequence >= options.since {
                 return Some(target);
             }
         }
-        None
     }
 }

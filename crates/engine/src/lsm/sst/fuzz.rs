@@ -1,6 +1,6 @@
 //! The entry point of the fuzz target `sst`.
 //!
-//! `lsm-tree` decodes sorted blocks and Bloom filters, and trusts any block whose checksum is valid.
+//! The decoders of sorted blocks and Bloom filters trust any block whose checksum is valid.
 //! Their contents therefore stay intact here.
 
 use std::{io, path::Path};
@@ -58,7 +58,7 @@ fn build(masks: &[u8]) -> io::Result<Vec<u8>> {
 
     let mut damaged = handles.iter().filter(|(intact, stored)| intact != stored);
     if damaged.any(|(_, stored)| handles.iter().any(|(other, _)| other == stored)) {
-        return Err(io::Error::other("lsm-tree would get a block of another kind"));
+        return Err(io::Error::other("a decoder would get a block of another kind"));
     }
     Ok(file)
 }
@@ -77,12 +77,12 @@ fn read(file: &[u8]) -> Result<()> {
         caches,
     ));
 
-    drop((sst.get(KEY), sst.may_contain(u64::MAX), sst.verify_hints()));
+    drop((sst.first_from(KEY), sst.may_contain(u64::MAX), sst.verify_hints()));
     sst.close();
     for direction in [Direction::Forward, Direction::Backward] {
         let mut scan =
             Entries::new(sst.clone(), KeyRange::new("a", "z"), ScanOptions::cached(direction))?;
-        while scan.next()?.is_some() {}
+        while scan.advance()? {}
     }
     Ok(())
 }

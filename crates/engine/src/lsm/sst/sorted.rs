@@ -1,303 +1,396 @@
 //! Blocks of sorted entries, in the encoding of `lsm-tree`. Data blocks and indexes both use it.
+//!
+//! ```text
+//! block = entry ... | 0xff | restart offset ... | optional hash index | trailer
+//! entry = kind u8 | sequence | prefix length | suffix length | suffix | value length | value
+//! ```
+//!
+//! The numbers of an entry are varints, and a tombstone ends after its suffix. A *restart* is an
+//! entry that has no prefix length, because its suffix is the whole key. The keys up to the next
+//! restart share their prefixes with it.
+//!
+//! The library only encodes the blocks. Its iterator borrows the block, and allocates each key that
+//! it returns. [`Cursor`] does neither, which makes a merge of several runs much faster.
 
 use std::{io, ops::Range};
 
-use lsm_tree::{
-    Checksum, SeqNo, ValueType,
-    table::{
-        Block, DataBlock,
-        block::{BlockType, Header, decoder::ParsedItem},
-        data_block::Iter,
-    },
-};
-use types::{Bytes, KeyRange};
+use lsm_tree::{ValueType, table::DataBlock};
+use types::Bytes;
 
-use super::HASH_RATIO;
-use crate::{Direction, Visitor, is_before, lsm::table::Entry};
+use crate::{Visitor, is_before, lsm::table::Entry};
 
-/// In a data block, one of this many keys is stored in full. The others omit a common prefix.
-/// [`Puts`] relies on this value, so it is part of the format.
-const RESTART_INTERVAL: u8 = 16;
+/// In a data block, one of this many entries is a restart. [`Cursor`] relies on this value, so it is
+/// part of the format.
+const RESTART_INTERVAL: usize = 16;
+
+/// Blocks have no hash index, because a binary search of their few restarts is as fast.
+const HASH_RATIO: f32 = 0.0;
+
+const TRAILER_BYTES: usize = 31;
 
 /// Encodes a data block into `out`.
 pub(super) fn encode_data(entries: &[Entry], out: &mut Vec<u8>) -> io::Result<()> {
     out.clear();
-    DataBlock::encode_into(out, entries, RESTART_INTERVAL, HASH_RATIO).map_err(io::Error::other)
+    DataBlock::encode_into(out, entries, RESTART_INTERVAL as u8, HASH_RATIO)
+        .map_err(io::Error::other)
 }
 
-/// Encodes an index. All keys are stored in full, so that a search is purely binary.
+/// Encodes an index. All entries are restarts, so that a search is purely binary.
 pub(super) fn encode_index(entries: &[Entry]) -> io::Result<Vec<u8>> {
-    DataBlock::encode_into_vec(entries, 1, 0.0).map_err(io::Error::other)
+    DataBlock::encode_into_vec(entries, 1, HASH_RATIO).map_err(io::Error::other)
 }
 
-/// A verified, uncompressed block of entries with distinct keys.
-pub(super) struct SortedBlock(DataBlock);
+/// A verified, uncompressed, non-empty block of entries with distinct keys.
+pub(super) struct SortedBlock {
+    bytes: Bytes,
+    entries: usize,
+    restarts: usize,
+    /// The start of the list of restart offsets.
+    offsets: usize,
+    /// The size of a restart offset, which is 2 or 4.
+    offset_bytes: u8,
+}
+
+/// An entry of an index.
+pub(super) struct Target<'a> {
+    pub(super) last_key: &'a [u8],
+    pub(super) handle: &'a [u8],
+    /// The highest sequence number of a value in the target.
+    pub(super) sequence: u64,
+}
 
 impl SortedBlock {
     pub(super) fn new(bytes: Bytes) -> SortedBlock {
-        // The header only matters in `lsm-tree`'s own files.
-        let header = Header {
-            block_type: BlockType::Data,
-            checksum: Checksum::from_raw(0),
-            data_length: 0,
-            uncompressed_length: 0,
-        };
-        SortedBlock(DataBlock::new(Block { header, data: bytes.into() }))
+        let trailer = bytes.last_chunk::<TRAILER_BYTES>().expect("a block must have a trailer");
+        SortedBlock {
+            offset_bytes: trailer[1],
+            restarts: u32::from_le_bytes(array_at(trailer, 2)) as usize,
+            offsets: u32::from_le_bytes(array_at(trailer, 6)) as usize,
+            entries: u32::from_le_bytes(array_at(trailer, 27)) as usize,
+            bytes,
+        }
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.0.point_read(key, SeqNo::MAX)
+    /// Returns the positions of all entries.
+    pub(super) fn positions(&self) -> Range<usize> {
+        0..self.entries
     }
 
-    /// Returns the first entry at or after `key`.
-    pub(super) fn first_from(&self, key: &[u8]) -> Option<Entry> {
-        let mut items = self.0.iter();
-        items.seek(key);
-        Some(items.next()?.materialize(self.0.as_slice()))
+    /// Returns the entry at `position` in an index.
+    pub(super) fn target(&self, position: usize) -> Target<'_> {
+        let Parsed { suffix, value, sequence, .. } = self.restart(position);
+        Target { last_key: &self.bytes[suffix], handle: &self.bytes[value], sequence }
     }
 
-    /// Returns the last key and the handle of each target of an index, starting with the target
-    /// that may hold `key`.
-    pub(super) fn targets_from(
-        &self,
-        key: &[u8],
-    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_> {
-        let bytes = &self.0.as_slice()[..];
-        let mut items = self.0.iter();
-        items.seek(key);
-        items.map(move |item| {
-            let value = item.value.map_or(0..0, |value| value.0..value.1);
-            (&bytes[item.key.0..item.key.1], &bytes[value])
-        })
+    /// Returns all entries of an index.
+    pub(super) fn targets(&self) -> impl Iterator<Item = Target<'_>> {
+        self.positions().map(|position| self.target(position))
     }
 
-    /// Returns a forward cursor over all entries of a data block.
-    pub(super) fn puts(self) -> Puts {
-        Puts { len: self.0.len(), block: self, position: 0, offset: 0, restart_key: 0..0 }
+    /// Returns the first entry of an index whose target has a key at or after `key`.
+    pub(super) fn target_for(&self, key: &[u8]) -> Option<Target<'_>> {
+        let position = self.search(self.positions(), key);
+        (position < self.entries).then(|| self.target(position))
     }
 
-    /// Returns a cursor over all entries.
-    pub(super) fn cursor(self) -> Cursor {
-        Cursor::new(self, |block| block.0.iter())
-    }
-}
-
-/// A forward cursor over the leading puts of a data block.
-///
-/// It parses the entries itself, because the library's iterator takes over a third of the instructions
-/// of a table scan.
-pub(super) struct Puts {
-    block: SortedBlock,
-    /// The number of entries in the block.
-    len: usize,
-    /// The index and the offset of the next entry.
-    position: usize,
-    offset: usize,
-    /// The place of the last key that is stored in full.
-    restart_key: Range<usize>,
-}
-
-/// An encoded put.
-struct Put<'a> {
-    sequence: usize,
-    /// The length of the prefix that the key shares with the last full key.
-    prefix: usize,
-    suffix: &'a [u8],
-    value: &'a [u8],
-}
-
-impl Puts {
-    /// Like [`Cursor::visit`], but returns `None` before the first entry that is not a put.
-    #[inline]
-    pub(super) fn visit(
-        &mut self,
-        end: Option<&[u8]>,
-        key: &mut Vec<u8>,
-        mut visitor: impl FnMut(&[u8], &[u8]) -> bool,
-    ) -> Option<Entry> {
-        let bytes = self.block.0.as_slice();
-        let mut restart_key = &bytes[self.restart_key.clone()];
-        let mut buffered_prefix = 0;
-
-        while self.position < self.len {
-            let is_restart = self.position.is_multiple_of(RESTART_INTERVAL.into());
-            let mut rest = &bytes[self.offset..];
-            let Put { sequence, prefix, suffix, value } =
-                take_put(&mut rest, is_restart).filter(|put| put.prefix <= restart_key.len())?;
-            self.position += 1;
-            self.offset = bytes.len() - rest.len();
-
-            if is_restart {
-                let start = suffix.as_ptr().addr() - bytes.as_ptr().addr();
-                self.restart_key = start..start + suffix.len();
-                restart_key = suffix;
-            }
-            key.truncate(prefix.min(buffered_prefix));
-            if prefix > buffered_prefix {
-                key.extend_from_slice(&restart_key[buffered_prefix..prefix]);
-            }
-            key.extend_from_slice(suffix);
-            buffered_prefix = prefix;
-
-            if !is_before(key, end) || !visitor(key, value) {
-                let value = bytes.slice(self.offset - value.len()..self.offset);
-                let sequence = sequence as SeqNo;
-                return Some(Entry::from_components(&key[..], value, sequence, ValueType::Value));
+    /// Returns the first of `restarts` whose key is at or after `key`, or else their end.
+    pub(super) fn search(&self, mut restarts: Range<usize>, key: &[u8]) -> usize {
+        while !restarts.is_empty() {
+            let middle = restarts.start.midpoint(restarts.end);
+            if self.restart_key(middle) < key {
+                restarts.start = middle + 1;
+            } else {
+                restarts.end = middle;
             }
         }
-        None
+        restarts.start
     }
 
-    /// Returns a cursor over the unread entries, if there are any.
-    pub(super) fn remainder(self) -> Option<Cursor> {
-        (self.position < self.len).then(|| {
-            let mut cursor = self.block.cursor();
-            cursor.with_dependent_mut(|_, items| items.take(self.position).count());
-            cursor
-        })
+    /// Returns a cursor at the first entry of a data block.
+    pub(super) fn first(self) -> Cursor {
+        let entry = self.restart(0);
+        let key = self.bytes[entry.suffix.clone()].to_vec();
+        Cursor { position: 0, restart_key: entry.suffix.start, entry, key, block: self }
+    }
+
+    /// Returns a cursor at the last entry of a data block.
+    pub(super) fn last(self) -> Cursor {
+        let mut cursor = self.first();
+        cursor.move_to(cursor.block.entries - 1);
+        cursor
+    }
+
+    /// Returns a cursor at the first entry of a data block that is at or after `key`.
+    pub(super) fn first_from(self, key: &[u8]) -> Option<Cursor> {
+        let mut cursor = self.first();
+        cursor.seek(key).then_some(cursor)
+    }
+
+    /// Returns a cursor at the last entry of a data block that is before `key`.
+    pub(super) fn last_before(self, key: &[u8]) -> Option<Cursor> {
+        let mut cursor = self.first();
+        (!cursor.seek(key) || cursor.prev()).then_some(cursor)
+    }
+
+    #[inline(always)]
+    fn restart(&self, number: usize) -> Parsed {
+        let at = self.offsets + number * usize::from(self.offset_bytes);
+        let offset = match self.offset_bytes {
+            2 => u16::from_le_bytes(array_at(&self.bytes, at)).into(),
+            _ => u32::from_le_bytes(array_at(&self.bytes, at)) as usize,
+        };
+        Parsed::at(&self.bytes, offset, true)
+    }
+
+    fn restart_key(&self, number: usize) -> &[u8] {
+        &self.bytes[self.restart(number).suffix]
     }
 }
 
-/// Removes the next entry if it is a put.
-#[inline(always)]
-fn take_put<'a>(rest: &mut &'a [u8], is_restart: bool) -> Option<Put<'a>> {
-    const PUT: u8 = 0;
+/// The fields of an entry. The ranges are offsets in its block.
+struct Parsed {
+    is_tombstone: bool,
+    sequence: u64,
+    /// The length of the prefix that the key shares with the last restart.
+    prefix: usize,
+    suffix: Range<usize>,
+    /// The range ends where the next entry starts, also for a tombstone.
+    value: Range<usize>,
+}
 
-    rest.split_off_first().filter(|kind| **kind == PUT)?;
-    let sequence = take_varint(rest)?;
-    let prefix = if is_restart { 0 } else { take_varint(rest)? };
-    let mut take_bytes = || {
-        let len = take_varint(rest)?;
-        rest.split_off(..len)
-    };
-    Some(Put { sequence, prefix, suffix: take_bytes()?, value: take_bytes()? })
+impl Parsed {
+    #[inline(always)]
+    fn at(bytes: &[u8], mut offset: usize, is_restart: bool) -> Parsed {
+        let is_tombstone = bytes[offset] != u8::from(ValueType::Value);
+        offset += 1;
+        let sequence = take_varint(bytes, &mut offset);
+        let prefix = if is_restart { 0 } else { take_varint(bytes, &mut offset) as usize };
+        let suffix = take_range(bytes, &mut offset);
+        let value = if is_tombstone { offset..offset } else { take_range(bytes, &mut offset) };
+        Parsed { is_tombstone, sequence, prefix, suffix, value }
+    }
 }
 
 #[inline(always)]
-fn take_varint(rest: &mut &[u8]) -> Option<usize> {
+fn take_range(bytes: &[u8], offset: &mut usize) -> Range<usize> {
+    let len = take_varint(bytes, offset) as usize;
+    *offset += len;
+    *offset - len..*offset
+}
+
+#[inline(always)]
+fn take_varint(bytes: &[u8], offset: &mut usize) -> u64 {
     let mut value = 0;
     let mut shift = 0;
     loop {
-        let byte = *rest.split_off_first()?;
-        value |= usize::from(byte & 0x7f).checked_shl(shift)?;
+        let byte = bytes[*offset];
+        *offset += 1;
+        value |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
-            return Some(value);
+            return value;
         }
         shift += 7;
     }
 }
 
-self_cell::self_cell!(
-    /// The unread entries of a block.
-    pub(super) struct Cursor {
-        owner: SortedBlock,
-        #[covariant]
-        dependent: Iter,
-    }
-);
+#[inline(always)]
+fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
+    *bytes[offset..].first_chunk().expect("a block must not end within a number")
+}
+
+/// A position at one entry of a data block. A move that would leave the block returns false, and
+/// stops at the block's first or last entry.
+pub(in crate::lsm) struct Cursor {
+    block: SortedBlock,
+    position: usize,
+    entry: Parsed,
+    /// The offset of the key of the last restart.
+    restart_key: usize,
+    /// The whole key of the entry.
+    key: Vec<u8>,
+}
 
 impl Cursor {
-    pub(super) fn block(&self) -> &SortedBlock {
-        self.borrow_owner()
+    #[inline]
+    pub(in crate::lsm) fn key(&self) -> &[u8] {
+        &self.key
     }
 
-    /// Skips the entries of a data block that precede `range` in `direction`.
-    pub(super) fn seek_data(&mut self, range: &KeyRange, direction: Direction) {
-        self.with_dependent_mut(|_, items| match direction {
-            Direction::Forward => items.seek(&range.start),
-            Direction::Backward => items.seek_upper_exclusive(&range.end),
-        });
+    /// Returns the value, which is empty for a tombstone.
+    #[inline]
+    pub(in crate::lsm) fn value(&self) -> &[u8] {
+        &self.block.bytes[self.entry.value.clone()]
     }
 
-    /// Skips the entries of an index whose targets precede `range` in `direction`.
-    pub(super) fn seek_index(&mut self, range: &KeyRange, direction: Direction) {
-        self.with_dependent_mut(|block, items| {
-            if direction == Direction::Forward {
-                items.seek(&range.start);
-            } else if let Some((last_key, _)) = block.targets_from(&range.end).next() {
-                items.seek_upper(last_key);
+    /// Like [`value`](Cursor::value). The result keeps the block in memory.
+    pub(in crate::lsm) fn value_bytes(&self) -> Bytes {
+        self.block.bytes.slice(self.entry.value.clone())
+    }
+
+    #[inline]
+    pub(in crate::lsm) fn is_tombstone(&self) -> bool {
+        self.entry.is_tombstone
+    }
+
+    pub(in crate::lsm) fn sequence(&self) -> u64 {
+        self.entry.sequence
+    }
+
+    /// Returns the size of the key and the value.
+    pub(in crate::lsm) fn bytes(&self) -> u64 {
+        (self.key.len() + self.entry.value.len()) as u64
+    }
+
+    pub(in crate::lsm) fn to_entry(&self) -> Entry {
+        let kind = if self.is_tombstone() { ValueType::Tombstone } else { ValueType::Value };
+        Entry::from_components(self.key(), self.value_bytes(), self.sequence(), kind)
+    }
+
+    /// Returns true if the entry is a value before `end`, and `visitor` accepts it.
+    #[inline]
+    pub(in crate::lsm) fn offer(&self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> bool {
+        !self.is_tombstone() && is_before(self.key(), end) && visitor(self.key(), self.value())
+    }
+
+    #[inline]
+    pub(super) fn next(&mut self) -> bool {
+        if self.position + 1 == self.block.entries {
+            return false;
+        }
+
+        // Neighbouring keys usually have the same prefix, which is then already in the buffer.
+        let buffered = self.entry.prefix;
+        self.step();
+        self.load_key(buffered);
+        true
+    }
+
+    pub(super) fn prev(&mut self) -> bool {
+        self.position.checked_sub(1).map(|previous| self.move_to(previous)).is_some()
+    }
+
+    /// Moves forward to the first entry at or after `key`.
+    pub(super) fn seek(&mut self, key: &[u8]) -> bool {
+        // The target of a scan's seek is often before the next restart.
+        let next = self.position / RESTART_INTERVAL + 1;
+        if next < self.block.restarts && self.block.restart_key(next) < key {
+            let restart = self.block.search(next + 1..self.block.restarts, key) - 1;
+            self.move_to(restart * RESTART_INTERVAL);
+        }
+
+        while self.key() < key {
+            if !self.next() {
+                return false;
             }
-        });
+        }
+        true
     }
 
-    /// Returns the next entry that is a tombstone, is not before `end`, or is declined by `visitor`.
-    /// `key` is a scratch buffer.
-    pub(super) fn visit(
-        &mut self,
-        end: Option<&[u8]>,
-        key: &mut Vec<u8>,
-        visitor: &mut Visitor<'_>,
-    ) -> Option<Entry> {
-        self.with_dependent_mut(|block, items| {
-            let bytes = &block.0.as_slice()[..];
-            let mut buffered_prefix = 0..0;
-            for item in items {
-                // Neighbouring keys usually omit the same prefix.
-                let prefix = item.prefix.as_ref().map_or(0..0, |prefix| prefix.0..prefix.1);
-                key.truncate(prefix.len());
-                if prefix != buffered_prefix {
-                    key.clear();
-                    key.extend_from_slice(&bytes[prefix.clone()]);
-                    buffered_prefix = prefix;
-                }
-                key.extend_from_slice(&bytes[item.key.0..item.key.1]);
-
-                let value = item.value.as_ref().map(|value| &bytes[value.0..value.1]);
-                if !value.is_some_and(|value| is_before(key, end) && visitor(key, value)) {
-                    return Some(item.materialize(block.0.as_slice()));
-                }
-            }
-            None
-        })
+    fn move_to(&mut self, position: usize) {
+        let restart = position / RESTART_INTERVAL;
+        self.position = restart * RESTART_INTERVAL;
+        self.entry = self.block.restart(restart);
+        self.restart_key = self.entry.suffix.start;
+        while self.position < position {
+            self.step();
+        }
+        self.load_key(0);
     }
 
-    /// Returns the next entry whose sequence number is at least `since`.
-    pub(super) fn next(&mut self, direction: Direction, since: u64) -> Option<Entry> {
-        self.with_dependent_mut(|block, items| {
-            let item = match direction {
-                Direction::Forward => items.find(|item| item.seqno >= since),
-                Direction::Backward => items.rfind(|item| item.seqno >= since),
-            };
-            Some(item?.materialize(block.0.as_slice()))
-        })
+    /// Parses the next entry, but leaves `key` unchanged.
+    #[inline(always)]
+    fn step(&mut self) {
+        self.position += 1;
+        let is_restart = self.position.is_multiple_of(RESTART_INTERVAL);
+        self.entry = Parsed::at(&self.block.bytes, self.entry.value.end, is_restart);
+        if is_restart {
+            self.restart_key = self.entry.suffix.start;
+        }
+    }
+
+    /// Completes `key`, which starts with `buffered` bytes of the last restart's key.
+    #[inline(always)]
+    fn load_key(&mut self, buffered: usize) {
+        let bytes = &self.block.bytes[..];
+        let Parsed { prefix, ref suffix, .. } = self.entry;
+        self.key.truncate(prefix.min(buffered));
+        if prefix > buffered {
+            self.key.extend_from_slice(&bytes[self.restart_key..][buffered..prefix]);
+        }
+        self.key.extend_from_slice(&bytes[suffix.clone()]);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use types::key::successor;
+
     use super::*;
 
-    #[test]
-    fn visit_agrees_with_the_library_wherever_it_stops() {
+    /// Returns sorted entries whose keys, values and sequence numbers vary widely in size.
+    fn entries(count: usize, value_step: usize) -> Vec<Entry> {
         let entry = |number: usize| {
             let key = format!("{:0width$}", number * 37 % 1000, width = 3 + number % 3 * 100);
-            Entry::from_components(key, vec![7; number * 5], 1 << number, ValueType::Value)
-        };
-        let mut entries: Vec<Entry> = (0..60).map(entry).collect();
-        entries.sort_by(|a, b| a.key.cmp(&b.key));
-        entries[50].key.value_type = ValueType::Tombstone;
-        let mut bytes = Vec::new();
-        encode_data(&entries, &mut bytes).unwrap();
-
-        // Each visit accepts `limit` entries, and returns the next one.
-        for limit in 0..entries.len() {
-            let mut puts = SortedBlock::new(bytes.clone().into()).puts();
-            let mut unread = entries.iter();
-            loop {
-                let mut accepted = 0..limit;
-                let visitor = |key: &[u8], value: &[u8]| {
-                    let expected = &unread.as_slice()[0];
-                    assert_eq!((key, value), (&expected.key.user_key[..], &expected.value[..]));
-                    accepted.next().and_then(|_| unread.next()).is_some()
-                };
-                let Some(entry) = puts.visit(None, &mut b"old".to_vec(), visitor) else { break };
-                let expected = unread.next().unwrap();
-                assert_eq!((&entry.key, &entry.value), (&expected.key, &expected.value));
+            if number % 7 == 3 {
+                return Entry::new_tombstone(key, 1 << number);
             }
+            Entry::from_components(key, vec![7; number * value_step], 1 << number, ValueType::Value)
+        };
+        let mut entries = Vec::from_iter((0..count).map(entry));
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        entries
+    }
 
-            assert_eq!(unread.len(), 10, "the puts should end at the tombstone");
-            let next = puts.remainder().unwrap().next(Direction::Forward, 0).unwrap();
-            assert_eq!(next.key, entries[50].key);
+    #[track_caller]
+    fn assert_at(cursor: Option<&Cursor>, expected: Option<&Entry>) {
+        let fields = |it: &Entry| (it.key.clone(), it.key.value_type, it.value.clone());
+        assert_eq!(cursor.map(|it| fields(&it.to_entry())), expected.map(fields));
+    }
+
+    #[test]
+    fn cursor_finds_every_entry_that_the_library_encodes() {
+        // Large values need wide restart offsets, and earlier releases wrote a hash index.
+        for (count, value_step, hash_ratio) in
+            [(1, 5, 0.0), (16, 5, 0.0), (17, 5, 1.33), (60, 5, 1.33), (64, 100, 0.0)]
+        {
+            let entries = entries(count, value_step);
+            let bytes = Bytes::from(DataBlock::encode_into_vec(&entries, 16, hash_ratio).unwrap());
+            let block = || SortedBlock::new(bytes.clone());
+
+            let (mut forward, mut backward) = (block().first(), block().last());
+            for (at, entry) in entries.iter().enumerate() {
+                assert_at(Some(&forward), Some(entry));
+                assert_at(Some(&backward), Some(&entries[count - 1 - at]));
+                assert_eq!((forward.next(), backward.prev()), (at + 1 < count, at + 1 < count));
+
+                let key = &entry.key.user_key[..];
+                assert_at(block().first_from(key).as_ref(), Some(entry));
+                assert_at(block().first_from(&successor(key)).as_ref(), entries.get(at + 1));
+                assert_at(block().last_before(key).as_ref(), entries[..at].last());
+                assert_at(block().last_before(&successor(key)).as_ref(), Some(entry));
+
+                // A seek never moves back.
+                for (to, target) in entries.iter().enumerate() {
+                    let mut cursor = block().first_from(key).unwrap();
+                    assert!(cursor.seek(&target.key.user_key));
+                    assert_at(Some(&cursor), Some(&entries[at.max(to)]));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn index_finds_the_first_target_that_ends_at_or_after_a_key() {
+        let entries = entries(40, 1);
+        let index = SortedBlock::new(encode_index(&entries).unwrap().into());
+        let found = |key: &[u8]| index.target_for(key).map(|it| (it.last_key, it.sequence));
+
+        assert_eq!(index.targets().count(), entries.len());
+        for (at, entry) in entries.iter().enumerate() {
+            let expected = |at| entries.get(at).map(|it: &Entry| (&*it.key.user_key, it.key.seqno));
+            assert_eq!(found(&entry.key.user_key), expected(at));
+            assert_eq!(found(&successor(&entry.key.user_key)), expected(at + 1));
+            assert_eq!(index.target(at).handle, &entry.value[..]);
         }
     }
 }

@@ -8,7 +8,11 @@ use types::KeyRange;
 use super::*;
 use crate::{
     Direction, Options,
-    lsm::{put_entry, summary::Sampler, table::ScanOptions},
+    lsm::{
+        put_entry,
+        summary::Sampler,
+        table::{Entry, ScanOptions},
+    },
 };
 
 const CF: ColumnFamily = ColumnFamily::Write;
@@ -68,8 +72,8 @@ fn open(id: u64, file: &[u8]) -> Arc<Sst> {
 fn read_all(sst: &Arc<Sst>, entries: &[Entry]) -> Result<()> {
     for expected in entries {
         assert!(sst.may_contain(filter_hash(CF, &expected.key.user_key))?);
-        let found = sst.get(&expected.key.user_key)?.unwrap();
-        assert_eq!((&found.value, found.key.seqno), (&expected.value, expected.key.seqno));
+        let found = sst.first_from(&expected.key.user_key)?.unwrap().to_entry();
+        assert_eq!((&found.value, &found.key), (&expected.value, &expected.key));
         assert_eq!(found.is_tombstone(), expected.is_tombstone());
     }
     assert_eq!(sst.read_summary()?.total().entries(), entries.len() as u64);
@@ -92,11 +96,36 @@ fn scans_start_at_any_key_in_both_directions() {
                 let mut scan =
                     Entries::new(sst.clone(), range.clone(), ScanOptions::cached(direction))
                         .unwrap();
-                let keys = std::iter::from_fn(|| Some(scan.next().unwrap()?.key.user_key));
+                let keys = std::iter::from_fn(|| {
+                    scan.advance().unwrap().then(|| scan.entry().to_entry().key.user_key)
+                });
                 let found: Vec<_> = keys.take_while(|key| range.contains(key)).collect();
                 assert_eq!(found, expected, "{range:?} {direction:?}");
                 expected.reverse();
             }
+        }
+    }
+}
+
+#[test]
+fn scans_seek_ahead_by_any_distance() {
+    let entries = sample(600);
+    let range = KeyRange::new(key(0), key(2000));
+    let mut rng = Rng::new(1);
+    for (codec, block_bytes) in CODECS.into_iter().zip([1, 200, 4096]) {
+        let sst = open(1, &build(&entries, codec, block_bytes));
+        for distance_max in [2, 5, 20, 100, 1000] {
+            let options = ScanOptions::cached(Direction::Forward);
+            let mut scan = Entries::new(sst.clone(), range.clone(), options).unwrap();
+            let mut target = 0;
+            let mut is_valid = scan.advance().unwrap();
+            while let Some(expected) = entries.get(target as usize / 2) {
+                assert!(is_valid, "the scan has ended before key {target}");
+                assert_eq!(scan.entry().key(), &expected.key.user_key[..]);
+                target += rng.range(0..distance_max);
+                is_valid = scan.seek(&key(target)).unwrap();
+            }
+            assert!(!is_valid);
         }
     }
 }
