@@ -63,6 +63,10 @@ const LOAN_STEPS: usize = 64;
 /// rows if they would need more comparisons.
 const PURGES_MAX: usize = 1024;
 
+/// The number of sets from which the cache's size is estimated. A store often asks for its engine's
+/// statistics, and a large cache has millions of sets.
+const SAMPLED_SETS: usize = 1024;
+
 /// A row cache. The default instance has no capacity and caches nothing.
 #[derive(Default)]
 pub(crate) struct RowCache {
@@ -348,9 +352,11 @@ impl RowCache {
         set.purge_count = count;
     }
 
-    /// Returns the memory used by the cached rows.
+    /// Estimates the memory used by the cached rows. The hash spreads them evenly over the sets.
     pub(crate) fn bytes(&self) -> u64 {
-        self.sets.iter().map(|set| lock(set).bytes as u64).sum()
+        let sample = &self.sets[..self.sets.len().min(SAMPLED_SETS)];
+        let bytes: u64 = sample.iter().map(|set| lock(set).bytes as u64).sum();
+        bytes * self.sets.len() as u64 / sample.len().max(1) as u64
     }
 
     /// Locks the set of `key`, and brings it up to date. Also returns the key's hash tag.
@@ -596,6 +602,16 @@ mod tests {
             cache.purge(&KeyRange::new("x", "y"), number);
         }
         assert_eq!(cache.get(CF, b"a", 100), None, "a forgotten purge must still apply");
+    }
+
+    #[test]
+    fn size_of_a_large_cache_is_estimated_from_a_sample() {
+        let cache = RowCache::new((8 * SAMPLED_SETS * SET_BYTES) as u64);
+        for i in 0..40_000_u32 {
+            cache.fill(CF, &i.to_be_bytes(), 1, Some(b"value"));
+        }
+        let exact: u64 = cache.sets.iter().map(|set| lock(set).bytes as u64).sum();
+        assert!(cache.bytes().abs_diff(exact) < exact / 20, "{} for {exact}", cache.bytes());
     }
 
     #[test]
