@@ -137,10 +137,20 @@ impl<T: Keyed> Sorted<T> {
 
     /// Splits the list and returns the items from index `at` onward.
     pub(super) fn split_off(&mut self, at: usize) -> Sorted<T> {
-        let mut right = Sorted { items: Vec::with_capacity(CAPACITY), ..Sorted::default() };
+        let mut right = Sorted { items: Vec::with_capacity(CAPACITY), ..*self };
         right.items.extend(self.items.drain(at..));
-        self.rebuild_hints();
-        right.rebuild_hints();
+        right.hints.copy_within(at.., 0);
+
+        // A rebuild loads every key, so keep the hints until half of their bits are useless.
+        for half in [&mut *self, &mut right] {
+            let (used, unused) = half.hints.split_at_mut(half.items.len());
+            unused.fill(u64::MAX);
+            if let [first, .., last] = *used
+                && (first ^ last).leading_zeros() >= u64::BITS / 2
+            {
+                half.rebuild_hints();
+            }
+        }
         right
     }
 
@@ -222,6 +232,8 @@ mod tests {
                         if rng.chance(0.5) {
                             list.extend(right.items());
                             model.extend(tail);
+                        } else if rng.chance(0.5) {
+                            (list, model) = (right, tail);
                         }
                     }
                 }
