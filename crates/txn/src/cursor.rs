@@ -63,6 +63,8 @@ pub struct Cursor<'a> {
     has_met_newer_data: bool,
     /// The number of missing keys in a row after which the cursor looks for a range to skip.
     run_keys_min: usize,
+    /// The number of seeks past old versions after which a visit walks further (`visit.rs`).
+    seeks_before_long_walk: usize,
     /// The earliest deadline of the pairs so far.
     earliest_deadline: Option<Deadline>,
     /// The user key of the current pair.
@@ -161,6 +163,7 @@ impl<'a> Read<'a> {
             is_at_newest: false,
             has_met_newer_data: false,
             run_keys_min: skip::RUN_KEYS_MIN,
+            seeks_before_long_walk: 1,
             earliest_deadline: None,
             key: Vec::new(),
             value: Value::InRecord(0),

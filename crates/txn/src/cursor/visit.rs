@@ -9,6 +9,14 @@ use crate::{
     write::{Write, WriteKind},
 };
 
+/// The number of a key's old versions in a *long walk*. Ending a visit for a seek costs about as much
+/// as passing this many versions.
+const LONG_WALK_VERSIONS: usize = 20;
+
+/// The number of seeks after a long walk that has ended in a seek too. The next keys probably have
+/// long histories as well, so they get short walks.
+const SEEKS_AFTER_LONG_WALK: usize = 16;
+
 impl Cursor<'_> {
     /// Moves past the next pairs while `visitor` accepts them, and returns their number and size.
     /// Unless `needs_keys` is set, the visitor receives empty keys.
@@ -38,6 +46,8 @@ impl Cursor<'_> {
         self.is_at_newest = false;
         self.key.clear();
 
+        let old_versions_max =
+            if self.seeks_before_long_walk == 0 { LONG_WALK_VERSIONS } else { STEPS_BEFORE_SEEK };
         let mut pairs = 0;
         let mut bytes = 0;
         let mut old_versions = 0;
@@ -50,7 +60,7 @@ impl Cursor<'_> {
             let Some((encoded, commit_ts)) = layout::split_version(stored) else { return false };
             if encoded == self.encoded {
                 old_versions += 1;
-                return old_versions <= STEPS_BEFORE_SEEK;
+                return old_versions <= old_versions_max;
             }
             let Ok(write) = Write::view(record) else { return false };
             if commit_ts > self.read.version || failure.is_some() {
@@ -107,6 +117,8 @@ impl Cursor<'_> {
             return Err(error);
         }
         if self.is_at_version() {
+            self.seeks_before_long_walk =
+                self.seeks_before_long_walk.checked_sub(1).unwrap_or(SEEKS_AFTER_LONG_WALK);
             self.records.seek(&engine::past_versions(&self.encoded))?;
         }
         Ok((pairs, bytes))

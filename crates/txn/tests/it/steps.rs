@@ -186,6 +186,36 @@ fn scan_seeks_past_many_versions() {
 }
 
 #[test]
+fn scan_walks_over_medium_histories_and_seeks_past_long_ones() {
+    // Returns the number of visits and engine operations for 100 keys.
+    let cost = |versions: u64| {
+        let store = Store::new();
+        for key in 0..100_u8 {
+            for at in 1..=versions {
+                store.put_write([key], 2 * at, &put_record(2 * at - 1, &at.to_string()));
+            }
+        }
+
+        let snapshot = CountingSnapshot { inner: store.snapshot(), steps: Arc::default() };
+        let read = Read::at(ts(1000));
+        let mut cursor = read.cursor(&snapshot, &KeyRange::all(), Default::default()).unwrap();
+        let (mut pairs, mut visits) = (0, 0);
+        let is_newest = |value: &[u8]| value == versions.to_string().as_bytes();
+        while let Some((_, value)) = cursor.next().unwrap() {
+            assert!(is_newest(value));
+            pairs += 1 + cursor.visit(true, |_, value| is_newest(value)).unwrap().0;
+            visits += 1;
+        }
+        assert_eq!(pairs, 100);
+        (visits, snapshot.steps.load(Relaxed))
+    };
+
+    assert_eq!(cost(20).0, 2, "only the first key should need a seek");
+    let (_, steps) = cost(200);
+    assert!(steps < 100 * 12, "{steps} operations");
+}
+
+#[test]
 fn point_reads_of_a_missing_key_open_no_iterator() {
     let snapshot = &FiltersOnly;
     for isolation in
