@@ -94,22 +94,22 @@ impl Entries {
 
     /// Moves to the first entry of the scan in the following data blocks.
     fn open_next_block(&mut self) -> Result<bool> {
-        let mut is_first = self.data.take().is_none();
+        let mut old = self.data.take();
         while self.data.is_none() {
             let Some(block) = self.next_data_block()? else { return Ok(false) };
 
             // Each entry's position depends on the previous entry, so a scan of a cached block
             // would wait for one CPU cache miss after another.
-            if !is_first && self.options.uses_cache() {
+            if old.is_some() && self.options.uses_cache() {
                 cpu_cache::prefetch_block(&block);
             }
 
             let block = SortedBlock::new(block);
-            self.data = match (self.options.direction, std::mem::take(&mut is_first)) {
-                (Direction::Forward, true) => block.first_from(&self.range.start),
-                (Direction::Forward, false) => Some(block.first()),
-                (Direction::Backward, true) => block.last_before(&self.range.end),
-                (Direction::Backward, false) => Some(block.last()),
+            self.data = match (self.options.direction, old.take()) {
+                (Direction::Forward, None) => block.first_from(&self.range.start),
+                (Direction::Forward, old) => Some(block.first(old)),
+                (Direction::Backward, None) => block.last_before(&self.range.end),
+                (Direction::Backward, old) => Some(block.last(old)),
             };
         }
         Ok(true)

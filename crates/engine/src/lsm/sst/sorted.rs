@@ -106,29 +106,30 @@ impl SortedBlock {
         restarts.start
     }
 
-    /// Returns a cursor at the first entry of a data block.
-    pub(super) fn first(self) -> Cursor {
+    /// Returns a cursor at the first entry of a data block. It reuses the memory of `old`.
+    pub(super) fn first(self, old: Option<Cursor>) -> Cursor {
         let entry = self.restart(0);
-        let key = self.bytes[entry.suffix.clone()].to_vec();
+        let mut key = old.map(|old| old.key).unwrap_or_default();
+        self.bytes[entry.suffix.clone()].clone_into(&mut key);
         Cursor { position: 0, restart_key: entry.suffix.start, entry, key, block: self }
     }
 
-    /// Returns a cursor at the last entry of a data block.
-    pub(super) fn last(self) -> Cursor {
-        let mut cursor = self.first();
+    /// Like [`first`](SortedBlock::first), for the last entry.
+    pub(super) fn last(self, old: Option<Cursor>) -> Cursor {
+        let mut cursor = self.first(old);
         cursor.move_to(cursor.block.entries - 1);
         cursor
     }
 
     /// Returns a cursor at the first entry of a data block that is at or after `key`.
     pub(super) fn first_from(self, key: &[u8]) -> Option<Cursor> {
-        let mut cursor = self.first();
+        let mut cursor = self.first(None);
         cursor.seek(key).then_some(cursor)
     }
 
     /// Returns a cursor at the last entry of a data block that is before `key`.
     pub(super) fn last_before(self, key: &[u8]) -> Option<Cursor> {
-        let mut cursor = self.first();
+        let mut cursor = self.first(None);
         (!cursor.seek(key) || cursor.prev()).then_some(cursor)
     }
 
@@ -357,7 +358,8 @@ mod tests {
             let bytes = Bytes::from(DataBlock::encode_into_vec(&entries, 16, hash_ratio).unwrap());
             let block = || SortedBlock::new(bytes.clone());
 
-            let (mut forward, mut backward) = (block().first(), block().last());
+            let (mut forward, mut backward) =
+                (block().first(None), block().last(block().first_from(b"")));
             for (at, entry) in entries.iter().enumerate() {
                 assert_at(Some(&forward), Some(entry));
                 assert_at(Some(&backward), Some(&entries[count - 1 - at]));
