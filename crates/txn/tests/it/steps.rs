@@ -192,7 +192,7 @@ fn scan_walks_over_medium_histories_and_seeks_past_long_ones() {
         let store = Store::new();
         for key in 0..100_u8 {
             for at in 1..=versions {
-                store.put_write([key], 2 * at, &put_record(2 * at - 1, &at.to_string()));
+                store.put_write([key], 2 * at, &put_record(2 * at - 1, at.to_string()));
             }
         }
 
