@@ -668,7 +668,7 @@ pub struct Statistics {
     pub stale_key_bytes: u64,
     /// The size of the write buffer.
     pub memory_bytes: u64,
-    /// The memory used by the block cache, the row cache, and SST indexes and filters.
+    /// The approximate memory used by the block cache, the row cache, and SST indexes and filters.
     pub cache_bytes: u64,
     /// Lookups of data blocks. Only the LSM engine reports them.
     pub block_cache: CacheStatistics,

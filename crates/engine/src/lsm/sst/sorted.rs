@@ -10,7 +10,7 @@
 //! restart share their prefixes with it.
 //!
 //! The library only encodes the blocks. Its iterator borrows the block, and allocates each key that
-//! it returns. [`Cursor`] does neither, which makes a merge of several runs much faster.
+//! it returns. [`Cursor`] does neither, so a merge can keep one per run and compare keys in place.
 
 use std::{io, ops::Range};
 
@@ -23,7 +23,7 @@ use crate::{Visitor, is_before, lsm::table::Entry};
 /// part of the format.
 const RESTART_INTERVAL: usize = 16;
 
-/// Blocks have no hash index, because a binary search of their few restarts is as fast.
+/// Blocks have no hash index, because [`Cursor`] only searches the restarts.
 const HASH_RATIO: f32 = 0.0;
 
 const TRAILER_BYTES: usize = 31;
