@@ -230,8 +230,14 @@ class Side:
             group.rmdir()
 
     def regions(self) -> list[dict[str, Any]]:
+        """Returns the regions that can hold the benchmark's keys, which all start with `t`.
+
+        PD also splits off the default keyspace, even in API mode v1. Those regions stay empty.
+        """
+        first, end = b"t".hex(), b"u".hex()
         regions = self.cluster.ask("/pd/api/v1/regions")["regions"]
-        return sorted(regions, key=lambda region: region["start_key"])
+        used = [it for it in regions if it["start_key"] < end and (it["end_key"] or end) > first]
+        return sorted(used, key=lambda region: region["start_key"])
 
     def store_ids(self) -> list[int]:
         """Returns the IDs in the order of `cluster.stores`."""
