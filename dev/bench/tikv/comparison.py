@@ -118,10 +118,13 @@ class Comparison:
 
     @contextlib.contextmanager
     def limited(self, cores: float) -> Iterator[None]:
-        """Gives each cluster a CPU quota, unless `cores` is 0."""
+        """Gives each cluster `cores` on top of its idle CPU time, or no limit if `cores` is 0.
+
+        TiKV's idle cost would otherwise take a third of a small quota.
+        """
         with contextlib.ExitStack() as quotas:
             for side in self.sides if cores else []:
-                quotas.enter_context(side.cpu_quota(cores))
+                quotas.enter_context(side.cpu_quota(cores + side.idle_cores))
             self.quota = cores
             yield
             self.quota = 0
@@ -193,7 +196,7 @@ class Comparison:
             "written": usage.written_bytes / operations,
             "read": usage.read_bytes / operations,
             "throughput": sample.rate,
-            "cores": usage.cpu_seconds / usage.seconds,
+            "cores": busy_seconds / usage.seconds,
         }
 
     def record_values(self, row: str, values: list[float]) -> None:

@@ -77,6 +77,10 @@ def cached(c: Comparison, data: Data, operations: list[str]) -> None:
     fill(c, "load", data.fill("ascending"))
     fill(c, "overwrite", data.fill("scattered"))
 
+    # The rounds are too short to fill the block caches by themselves.
+    for client in [Traffic(c, side, f"{data.run('get')} -duration 4s") for side in c.sides]:
+        client.report()
+
     with c.limited(c.args.quota):
         for operation in operations:
             samples = measure(c, operation, data.run(operation))
@@ -204,7 +208,7 @@ def surge(c: Comparison) -> None:
     for side, rounds in zip(c.sides, reports, strict=True):
         c.samples[side.name] = rounds
         cores = statistics.median(report["client_cores"] for report in rounds)
-        has_room = cores + quota < 0.9 * os.process_cpu_count()
+        has_room = cores + quota + side.idle_cores < 0.9 * os.process_cpu_count()
         c.require(has_room, f"the client of {side.name} used {cores:.1f} cores")
         goodput = statistics.median(report["goodput"] for report in rounds)
         c.require_at_full_scale(goodput < 1.8, f"the surge did not overload {side.name}")

@@ -69,7 +69,10 @@ class Databases:
 
     def load(self) -> None:
         c = self.c
-        options = ["--create-secondary=off", "prepare"]
+        # TiDB leaves a gap in the IDs at each refill of its cache. sysbench has no option for that
+        # cache, but copies the engine into the table's options.
+        engine = f"innodb AUTO_ID_CACHE = {2 * self.rows}"
+        options = [f"--mysql-storage-engine={engine}", "--create-secondary=off", "prepare"]
         for process in [self.sysbench(side, "common", *options) for side in c.sides]:
             output_of(process)
         for side in c.sides:
