@@ -31,6 +31,8 @@ SPLIT_KEYS_MAX = 100
 class Shape:
     stores: int = 3
     memory_mib: int = 1024
+    # Under a CPU quota, a healthy store can look slow, and would then lose its leaders.
+    evicts_slow_stores: bool = False
 
 
 def common_settings(shape: Shape) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -57,6 +59,7 @@ class TinykvCluster(Cluster):
             "memory.limit": f"{shape.memory_mib}MiB",
             "storage.write-buffer-size": f"{WRITE_BUFFER_MIB}MiB",
             "storage.sync": "always",
+            "schedule.enable-evict-slow-store": json.dumps(shape.evicts_slow_stores),
             "split.qps-threshold": 0,
             "split.byte-threshold": "0B",
         }
@@ -89,6 +92,8 @@ class TikvCluster(Cluster):
             "rocksdb.max-open-files": 1024,
             "raftdb.max-open-files": 1024,
         }
+        if not shape.evicts_slow_stores:
+            store["raftstore.inspect-interval"] = "1h"
         folder.mkdir(parents=True)
         self.endpoints = free_address()
 

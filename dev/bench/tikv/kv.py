@@ -220,7 +220,7 @@ def surge(c: Comparison) -> None:
 def faults(c: Comparison) -> None:
     """Both products serve a light load of transfers at once, and suffer the same fault."""
     data = few_keys(c)
-    c.start(Shape())
+    c.start(Shape(evicts_slow_stores=True))
     c.keep_cached()
     load(c, data)
 
