@@ -63,7 +63,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--sections", type=sections, help=f"measure these, also again: {','.join(SECTIONS)}")
     add("--rounds", type=int, default=3)
     add("--seconds", type=float, default=2, help="the duration of one measurement")
-    add("--quota", type=float, default=0.5, help="the cores of a cluster, or 0 for no limit")
+    add("--quota", type=float, default=0.5, help="cores above idle usage, or 0 for no limit")
     add("--scale-down", type=int, default=1, help="divide the sizes by this factor, for a trial")
 
     args = parser.parse_args()

@@ -93,6 +93,7 @@ class TikvCluster(Cluster):
             "raftdb.max-open-files": 1024,
         }
         if not shape.evicts_slow_stores:
+            # PD evicts a store for the slow score that these inspections raise.
             store["raftstore.inspect-interval"] = "1h"
         folder.mkdir(parents=True)
         self.endpoints = free_address()

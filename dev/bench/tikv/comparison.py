@@ -120,7 +120,7 @@ class Comparison:
     def limited(self, cores: float) -> Iterator[None]:
         """Gives each cluster `cores` on top of its idle CPU time, or no limit if `cores` is 0.
 
-        TiKV's idle cost would otherwise take a third of a small quota.
+        TiKV's idle cost would otherwise take much of a small quota.
         """
         with contextlib.ExitStack() as quotas:
             for side in self.sides if cores else []:
