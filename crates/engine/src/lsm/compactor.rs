@@ -14,7 +14,8 @@ use types::{KeyRange, sometimes};
 use super::{
     Core,
     planner::{
-        Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, sweeping_runs_max, upper_runs_max,
+        Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, is_read_by_key,
+        sweeping_runs_max, upper_runs_max,
     },
     rate::{Debt, Meter, excess_runs},
     space::Purpose,
@@ -376,6 +377,7 @@ impl Core {
             holes: &holes,
             load,
             sweeping_runs_max: self.sweeping_runs_max(cf),
+            is_read_by_key: is_read_by_key(cf, &self.version()),
             spare_bytes: self.spare_bytes(),
             reclamation_bytes: self.space.spare_bytes(Purpose::Reclamation),
             small_output_bytes: self.space.scaled(SMALL_OUTPUT_BYTES),

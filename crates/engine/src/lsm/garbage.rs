@@ -154,7 +154,7 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
 
 /// Estimates the total size of the entries that the upper runs hide in `range`, by looking up a few
 /// of their keys in older runs.
-fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
+pub(super) fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
     let mut samples = Vec::new();
     for (age, run) in runs.all().iter().enumerate().skip(1) {
         for slice in run.slices_in(range) {

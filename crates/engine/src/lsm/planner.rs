@@ -23,7 +23,7 @@ use types::{Bytes, KeyRange};
 use super::{
     Version,
     damage::Hole,
-    garbage::GarbageFinder,
+    garbage::{GarbageFinder, hidden_bytes},
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
     space::Purpose,
@@ -125,6 +125,8 @@ pub(super) struct Conditions<'a> {
     pub(super) load: Load,
     /// See [`sweeping_runs_max`].
     pub(super) sweeping_runs_max: usize,
+    /// See [`is_read_by_key`].
+    pub(super) is_read_by_key: bool,
     /// The disk space that compactions may use.
     pub(super) spare_bytes: u64,
     /// The larger space that compactions may use in order to remove garbage.
@@ -392,7 +394,17 @@ impl Planner {
         let all = KeyRange::all();
         let lower = bottom.size(&all)?.bytes;
         let upper = runs::size(runs.upper(), &all)?.bytes;
-        if upper <= sweep_threshold(lower, load, &self.options) {
+        let threshold = sweep_threshold(lower, load, &self.options);
+        if upper <= threshold {
+            return Ok(None);
+        }
+
+        // A quiet engine sweeps early in order to free space and to speed up seeks. New versions of
+        // transactional values replace nothing and need no seeks, so that sweep would gain nothing.
+        if now.is_read_by_key
+            && upper <= slack(Load::Busy, &self.options)
+            && hidden_bytes(runs, &all)? <= threshold
+        {
             return Ok(None);
         }
 
@@ -532,12 +544,16 @@ pub(super) fn upper_runs_max(
     runs_max(least, runs, options)
 }
 
-/// Like [`upper_runs_max`], for a busy engine whose sweep is behind. Transactions find their values
-/// by key. Raw keys get no further runs, because each short scan would open all of them.
+/// Returns whether `cf` holds the values of transactions, which find them by key.
+pub(super) fn is_read_by_key(cf: ColumnFamily, version: &Version) -> bool {
+    cf == ColumnFamily::Default && version[ColumnFamily::Write as usize].slices().next().is_some()
+}
+
+/// Like [`upper_runs_max`], for a busy engine whose sweep is behind. Raw keys get no further runs,
+/// because each short scan would open all of them.
 pub(super) fn sweeping_runs_max(cf: ColumnFamily, version: &Version, options: &Options) -> usize {
     let runs = &version[cf as usize];
-    let has_transactions = version[ColumnFamily::Write as usize].slices().next().is_some();
-    if cf == ColumnFamily::Default && has_transactions {
+    if is_read_by_key(cf, version) {
         runs_max(SWEEPING_RUNS_MAX, runs, options)
     } else {
         upper_runs_max(cf, runs, Load::Busy, options)
