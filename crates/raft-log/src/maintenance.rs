@@ -336,12 +336,12 @@ impl RaftLogWriter {
     fn needs_spare(&self, state: &State) -> bool {
         let Spares { ready, is_disk_full, .. } = &self.spares;
         let half_full = |open: &OpenSegment| open.end >= open.capacity / 2;
-        // A restart or a short burst of writes does not justify zero-filling a whole segment.
+        // A restart, a bulk load or a short burst of writes does not justify zero-filling a whole
+        // segment.
         let busy_bytes = state.busy_since.map_or(0, |since| state.statistics.written_bytes - since);
         ready.is_empty()
             && busy_bytes >= u64::from(self.shared.options.segment_bytes) / 2
             && !is_disk_full
-            && !self.is_bulk_loading()
             && self.shared.options.spares_max > 0
             && self.open.as_ref().is_some_and(half_full)
     }

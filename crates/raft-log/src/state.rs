@@ -26,8 +26,8 @@ pub(crate) struct State {
     pub(crate) durable: Ticket,
     /// The name of the oldest live segment. The next write records it on disk.
     pub(crate) oldest: u64,
-    /// The value of `statistics.written_bytes` when the log became busy, or `None` while it is idle
-    /// (see [`RaftLog::set_idle`](crate::RaftLog::set_idle)).
+    /// The value of `statistics.written_bytes` when the log became busy or its last bulk load ended,
+    /// or `None` while it is idle (see [`RaftLog::set_idle`](crate::RaftLog::set_idle)).
     pub(crate) busy_since: Option<u64>,
     /// The total size of the spare files, including a partly zero-filled one.
     pub(crate) spare_bytes: u64,

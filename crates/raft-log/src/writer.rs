@@ -136,6 +136,9 @@ impl RaftLogWriter {
         let state = &mut *state;
         state.statistics.groups += count;
         state.statistics.written_bytes += bytes;
+        if self.is_bulk_loading() && !state.is_idle() {
+            state.busy_since = Some(state.statistics.written_bytes);
+        }
         state.statistics.is_waiting_for_space = !self.unwritten.is_empty();
         if self.unwritten.is_empty() {
             state.durable = ticket;
@@ -147,7 +150,7 @@ impl RaftLogWriter {
 
     /// Returns whether the log is under a bulk load. Preallocation would then write each byte twice,
     /// and only small writes gain much from its faster fsyncs.
-    pub(crate) fn is_bulk_loading(&self) -> bool {
+    fn is_bulk_loading(&self) -> bool {
         self.large_entry_bytes >= BULK_GROUP_BYTES
     }
 

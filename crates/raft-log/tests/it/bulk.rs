@@ -108,3 +108,18 @@ fn only_small_writes_are_worth_preallocation() {
     let (reopened, _writer) = open(&fs.crash(rng), &options).unwrap();
     assert_eq!(Model::from_log(&reopened).unwrap(), Model::from_log(&log).unwrap());
 }
+
+#[test]
+fn only_sustained_small_writes_are_worth_a_spare() {
+    let rng = &mut Rng::new(1);
+    let options = Options { segment_bytes: 1 << 20, ..Options::default() };
+    let (log, mut writer) = open(&SimFs::new(), &options).unwrap();
+
+    // The load fills more than half of its last segment.
+    load(&log, &mut writer, (0..17).map(|_| random_bytes(rng, 100_000)).collect());
+    let trickle = load(&log, &mut writer, vec![vec![1; 1000]; 50]);
+    assert_eq!((trickle.segments, trickle.spares), (2, 0), "{trickle:?}");
+
+    let sustained = load(&log, &mut writer, vec![vec![1; 3000]; 300]);
+    assert_eq!((sustained.segments, sustained.spares), (3, 1), "{sustained:?}");
+}
