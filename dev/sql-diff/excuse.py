@@ -46,6 +46,12 @@ _NUMBER_PARSER = re.compile(r"strconv\.Atoi|expected integer")
 _TINY_SECONDS = re.compile(r"incorrect time value: '.*:[\d.]+e-\d+'")
 _JSON = re.compile(r"\bj(_b)?\b|JSON")
 _IMAGINARY_POWER = re.compile(r"'pow\(-[\d.]+, -?\d+\.\d")
+# TiKV raises none of these errors, except for the content of a JSON string.
+_ONLY_IN_TIDB = re.compile(
+    r"incorrect (DOUBLE value: ''|DECIMAL value: '[^\d.])|does not fit VECTOR|Invalid \w+ character"
+)
+# TiKV raises these errors only for some operands or statements.
+_MAYBE_ONLY_IN_TIDB = re.compile(r"incorrect time value|value is out of range in '.* / ")
 _DIVISION_BY_ZERO = 1365
 _OUT_OF_RANGE = 1690
 
@@ -104,6 +110,9 @@ def _fails_only_here(one: Comparison) -> bool:
     if _INVALID_TIME.search(error.text):
         # TiKV fails only at an invalid time in a JSON string.
         return not _JSON.search(one.query.expr.sql())
+    if _ONLY_IN_TIDB.search(error.text):
+        expr = one.query.expr
+        return not (_JSON.search(expr.sql()) or expr.functions() & _DATE_ARITHMETIC)
     return error.code == _DIVISION_BY_ZERO or bool(_IMAGINARY_POWER.search(error.text))
 
 
@@ -198,6 +207,18 @@ def _invalid_time(one: Comparison, compare: Compare) -> Proofs:
     [lenient] = compare([variant])
     if pushed.error and _is_among(pushed.error, lenient.pushed.warnings):
         yield [lenient]
+
+
+def _downgraded_error(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB fails where TiKV does not, and the store warns with TiDB's message."""
+    query, pushed, reference = one
+    error = reference.error
+    if not error or not _is_among(error, pushed.warnings):
+        return
+
+    is_interval = query.expr.functions() & _DATE_ARITHMETIC and "incorrect DECIMAL" in error.text
+    if is_interval or _ONLY_IN_TIDB.search(error.text) or _MAYBE_ONLY_IN_TIDB.search(error.text):
+        yield []
 
 
 def _unparsable_time(one: Comparison, compare: Compare) -> Proofs:
@@ -342,7 +363,8 @@ def _evaluator(one: Comparison, compare: Compare) -> Proofs:
     then come from a call on which the evaluators differ.
     """
     query, pushed, reference = one
-    if not query.expr.functions() & (_FALLING_BACK | _HIDING_ERRORS | _DATE_ARITHMETIC):
+    disputed_functions = {*_FALLING_BACK, *_HIDING_ERRORS, *_DATE_ARITHMETIC, "regexp_instr"}
+    if not query.expr.functions() & disputed_functions:
         return
     row_wise = query.with_settings(tidb_enable_vectorized_expression="OFF")
     yield from _if_pushed_alike(one, row_wise, compare)
@@ -457,6 +479,7 @@ _RULES: dict[Excuse, Rule] = {
     Excuse.LIKE_CHARACTERS: _rewritten(models.match_characters),
     Excuse.SQL_MODE: _sql_mode,
     Excuse.INVALID_TIME: _invalid_time,
+    Excuse.DOWNGRADED_ERROR: _downgraded_error,
     Excuse.STORED_INVALID_DATE: _stored_invalid_date,
     Excuse.ZERO_IN_DATE: _rewritten(models.reject_zero_in_date),
     Excuse.SUBSTRING_LENGTH: _rewritten(models.limit_substring_length),

@@ -48,6 +48,7 @@ class Excuse(enum.Enum):
     UPDATE_AS_DELETE = "the plan does not distinguish UPDATE from DELETE"
     EXCLUDED_ROWS = "as in TiKV, a row that TiDB's part of the filter excludes warns or fails"
     INVALID_TIME = "as in TiKV, an invalid time does not fail a strict write"
+    DOWNGRADED_ERROR = "the store only warns of an error that TiKV does not raise"
     STORED_INVALID_DATE = "as in TiKV, a cast keeps a stored day that its month lacks"
     UNPARSABLE_TIME = "as in TiKV, a time that TiDB's number parser rejects does not fail"
     ZERO_IN_DATE = "as in TiKV, DATE, DATE_FORMAT, MONTHNAME and WEEK reject a zero month or day"

@@ -323,13 +323,7 @@ impl<'a> Context<'a> {
     /// Handles an invalid date or interval. The MySQL error becomes a warning, unless the request
     /// is a write that sends a strict SQL mode.
     pub(crate) fn invalid_time(&mut self, error: Error) -> Result<()> {
-        match error {
-            Error::Value { code, message } if !self.is_strict_write() => {
-                self.warn(code, message);
-                Ok(())
-            }
-            error => self.tolerate(error),
-        }
+        if self.is_strict_write() { self.tolerate(error) } else { self.downgrade(error) }
     }
 
     /// Handles a string that does not fully parse as a number of type `ty`.
@@ -352,6 +346,16 @@ impl<'a> Context<'a> {
             }
             error => return Err(error),
         }
+        Ok(())
+    }
+
+    /// Turns a MySQL error that TiDB raises, but TiKV does not, into a warning.
+    ///
+    /// The store also evaluates rows that TiDB's part of a filter excludes. An error there would fail a
+    /// statement that succeeds both on TiKV and without pushdown.
+    pub(crate) fn downgrade(&mut self, error: Error) -> Result<()> {
+        let Error::Value { code, message } = error else { return Err(error) };
+        self.warn(code, message);
         Ok(())
     }
 

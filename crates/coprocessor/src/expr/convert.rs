@@ -82,7 +82,7 @@ pub(super) fn truth<'a>(
     Ok(match vector {
         Vector::Int(items) => items,
         Vector::Real(items) => map(items, |value| (value != 0.0).into()),
-        Vector::Bytes(items) => try_map(&items, |text| Ok((parse_real(cx, text)? != 0.0).into()))?,
+        Vector::Bytes(items) => try_map(&items, |text| Ok(is_true(cx, text)?.into()))?,
         Vector::Decimal(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Time(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Duration(items) => map(items, |value| (value.to_nanos() != 0).into()),
@@ -93,6 +93,13 @@ pub(super) fn truth<'a>(
             map(items, |value| value.get().sql_cmp(&zero).is_ne().into())
         }
     })
+}
+
+fn is_true(cx: &mut Context<'_>, text: &[u8]) -> Result<bool> {
+    match parse_real(cx, text) {
+        Err(error) if text.is_empty() => cx.downgrade(error).map(|()| false),
+        value => Ok(value? != 0.0),
+    }
 }
 
 /// Converts a string to a float as TiDB's casts do. An empty string is a valid zero.

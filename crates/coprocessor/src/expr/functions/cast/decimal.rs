@@ -62,7 +62,11 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Dec
         Ok(Outcome::Truncated(value)) if is_row_wise(site) => {
             cx.truncated("DECIMAL", text).map(|()| value)?
         }
-        parsed => accept_parsed(cx, text, parsed.ok())?,
+        Ok(outcome) => accept(cx, outcome)?,
+        Err(_) => {
+            not_a_number(cx, text).or_else(|error| cx.downgrade(error))?;
+            Decimal::ZERO
+        }
     };
     fit(cx, site, value)
 }
@@ -81,25 +85,20 @@ fn from_json(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<De
         JsonValue::Int(value) => value.into(),
         JsonValue::Uint(value) => value.into(),
         JsonValue::Double(value) => accept(cx, exact_digits(value))?,
-        JsonValue::String(text) => accept_parsed(cx, text, Decimal::parse(text).ok())?,
+        JsonValue::String(text) => match Decimal::parse(text) {
+            Ok(outcome) => accept(cx, outcome)?,
+            Err(_) => not_a_number(cx, text).map(|()| Decimal::ZERO)?,
+        },
         _ => truncated_json(cx, "DECIMAL", json).map(|()| Decimal::ZERO)?,
     };
     fit(cx, site, value)
 }
 
-fn accept_parsed(
-    cx: &mut Context<'_>,
-    text: &[u8],
-    parsed: Option<Outcome<Decimal>>,
-) -> Result<Decimal> {
-    if let Some(outcome) = parsed {
-        return accept(cx, outcome);
-    }
+fn not_a_number(cx: &mut Context<'_>, text: &[u8]) -> Result<()> {
     // TiDB quotes the text after the sign.
     let start = text.iter().position(|byte| !matches!(byte, b' ' | b'\t')).unwrap_or(0);
     let has_sign = matches!(text.get(start), Some(b'+' | b'-'));
-    cx.truncated("DECIMAL", &text[start + usize::from(has_sign)..])?;
-    Ok(Decimal::ZERO)
+    cx.truncated("DECIMAL", &text[start + usize::from(has_sign)..])
 }
 
 fn accept(cx: &mut Context<'_>, outcome: Outcome<Decimal>) -> Result<Decimal> {

@@ -56,12 +56,13 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Jso
     JsonBuf::parse(text).map_err(|error| sql_error(error.code(), error))
 }
 
-fn check_dimensions<'v>(site: &CallSite, vector: Floats<'v>) -> Result<Floats<'v>> {
+/// A mismatch is only a warning, for the reason that [`Context::downgrade`] gives.
+fn check_dimensions<'v>(cx: &mut Context<'_>, site: &CallSite, vector: Floats<'v>) -> Floats<'v> {
     let len = vector.len();
     let declared = site.result.flen;
     if usize::try_from(declared).is_ok_and(|declared| declared != len) {
         let message = format_args!("vector has {len} dimensions, does not fit VECTOR({declared})");
-        return Err(sql_error(UNKNOWN_ERROR, message));
+        cx.warn(UNKNOWN_ERROR, message);
     }
-    Ok(vector)
+    vector
 }

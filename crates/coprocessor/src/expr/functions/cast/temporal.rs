@@ -190,8 +190,12 @@ fn parse_duration(
     let mut truncations = 0;
     let outcome = Duration::parse_with(text, fsp(site), rules(cx), &mut || truncations += 1).ok();
     warn_of_truncations(cx, text.trim_ascii(), truncations);
-    if outcome.and_then(Outcome::exact).is_none() {
-        cx.truncated("time", text)?;
+    match outcome {
+        Some(Outcome::Exact(_)) => {}
+        Some(Outcome::Truncated(_)) => {
+            cx.truncated("time", text).or_else(|error| cx.downgrade(error))?;
+        }
+        Some(Outcome::Overflow(_)) | None => cx.truncated("time", text)?,
     }
     Ok(outcome.map(|outcome| outcome.map(|duration| duration.with_fsp(fsp(site)))))
 }

@@ -1,4 +1,4 @@
-//! Arithmetic operators. Overflow is an error, and division by zero yields NULL.
+//! Arithmetic operators. Overflow is usually an error, and division by zero yields NULL.
 //!
 //! The sum, difference and product of integers and floats use the loops in [`arithmetic`].
 
@@ -6,7 +6,7 @@ use mysql_types::{Decimal, FieldFlags, Outcome, Rounding};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::exact;
-use crate::context::{Context, Dialect, out_of_range};
+use crate::context::{Context, Dialect, TRUNCATE_AS_WARNING, out_of_range};
 use crate::expr::Vector;
 use crate::expr::arithmetic::{self, Operation};
 use crate::expr::kernel::{CallSite, Input, Kernel, apply, borrow, describe, kernel};
@@ -110,7 +110,7 @@ fn real_divide(cx: &mut Context<'_>, a: f64, b: f64) -> Result<Option<f64>> {
     }
     match a / b {
         quotient if arithmetic::is_valid_product(quotient, cx.dialect()) => Ok(Some(quotient)),
-        _ => Err(arithmetic::real_overflow(a, '/', b, cx.dialect())),
+        _ => quotient_overflow(cx, arithmetic::real_overflow(a, '/', b, cx.dialect())),
     }
 }
 
@@ -146,7 +146,7 @@ fn decimal_divide(
         }
         Some(Outcome::Exact(quotient)) => Ok(Some(quotient)),
         Some(Outcome::Truncated(quotient)) => truncated(cx, quotient).map(Some),
-        Some(Outcome::Overflow(_)) => Err(overflow("DECIMAL", a, "/", b)),
+        Some(Outcome::Overflow(_)) => quotient_overflow(cx, overflow("DECIMAL", a, "/", b)),
     }
 }
 
@@ -175,6 +175,14 @@ fn decimal_modulo(cx: &mut Context<'_>, a: Decimal, b: Decimal) -> Result<Option
 
 fn by_zero<T>(cx: &mut Context<'_>) -> Result<Option<T>> {
     cx.divided_by_zero().map(|()| None)
+}
+
+/// As in TiKV, the overflow of `/` fails only a strict write of TiDB. The result is otherwise NULL.
+fn quotient_overflow<T>(cx: &mut Context<'_>, error: Error) -> Result<Option<T>> {
+    if cx.dialect() == Dialect::Tidb && cx.has_flag(TRUNCATE_AS_WARNING) {
+        return cx.downgrade(error).map(|()| None);
+    }
+    Err(error)
 }
 
 /// Reports that a quotient lost digits, and returns the quotient if the statement tolerates that.

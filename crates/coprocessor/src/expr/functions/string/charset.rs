@@ -26,18 +26,20 @@ pub(super) fn lower(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Resul
     map_case(cx, site, text, Charset::to_lower)
 }
 
-/// Encodes text in the character set of the operand.
+/// Encodes text in the character set of the operand. A character outside that set makes the result
+/// NULL, because TiKV does not fail there (see [`Context::downgrade`]).
 pub(super) fn to_binary<'a>(
     cx: &mut Context<'_>,
     site: &CallSite,
     text: &'a [u8],
-) -> Result<Cow<'a, [u8]>> {
+) -> Result<Option<Cow<'a, [u8]>>> {
     cx.reserve(text.len() * 4)?;
     let charset = site.operands[0].charset();
-    charset.encode(text).map_err(|invalid| {
+    let encoded = charset.encode(text).inspect_err(|invalid| {
         let hex = hex::encode_upper(invalid);
-        sql_error(INVALID_CHARACTER, format_args!("Invalid {charset} character string: '{hex}'"))
-    })
+        cx.warn(INVALID_CHARACTER, format_args!("Invalid {charset} character string: '{hex}'"));
+    });
+    Ok(encoded.ok())
 }
 
 /// Decodes bytes in the character set of the result. TiDB itself tolerates invalid bytes in a

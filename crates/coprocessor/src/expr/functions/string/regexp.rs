@@ -74,10 +74,10 @@ pub(super) fn instr(
     let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
 
     let position = not_null!(position);
-    // An empty text has no valid position in the vectorised form, and all in the row-wise form.
+    // The row-wise form accepts any position in an empty text. The vectorised form accepts none, but
+    // TiKV and MySQL accept the first.
     let text = match text {
-        [] if site.mode == Mode::Vectorised || position < 1 => return Err(out_of_bounds()),
-        [] => text,
+        [] if site.mode != Mode::Vectorised && position >= 1 => text,
         _ => split(text, position)?.1,
     };
 

@@ -143,7 +143,10 @@ fn add_to_duration<const SIGN: i64>(
     unit: &[u8],
 ) -> Result<Option<Duration>> {
     let amount = amount.filter(|_| duration.is_some() || !is_row_wise(site));
-    let interval = read_interval(cx, site, amount, Unit::named(unit)?)?;
+    let interval = match read_interval(cx, site, amount, Unit::named(unit)?) {
+        Err(error) if duration.is_none() => return cx.downgrade(error).map(|()| None),
+        interval => interval?,
+    };
     let (Some(duration), Some(interval)) = (duration, interval) else { return Ok(None) };
     let nanos = duration.to_nanos().checked_add(interval.total_nanos().wrapping_mul(SIGN));
     match (nanos.filter(|_| !interval.exceeds_time), interval.flaw) {
@@ -163,8 +166,12 @@ fn read_operands(
     unit: Unit,
 ) -> Result<Option<(Time, Interval)>> {
     if !is_row_wise(site) {
-        let interval = read_interval(cx, site, amount, unit)?;
-        return Ok(read_date(cx, date, unit)?.zip(interval));
+        let interval = read_interval(cx, site, amount, unit);
+        return match (interval, read_date(cx, date, unit)) {
+            // TiKV does not read the interval of an invalid date.
+            (Err(error), Ok(None)) => cx.downgrade(error).map(|()| None),
+            (interval, time) => Ok(interval?.zip(time?).map(|(interval, time)| (time, interval))),
+        };
     }
     match read_date(cx, date, unit)? {
         Some(time) if has_zero_in_date(time) && site.result.ty == Type::Bytes => reject(cx, time),
