@@ -248,6 +248,25 @@ impl Planner {
         Ok(fits.then_some(job))
     }
 
+    /// Returns the load that sets the thresholds of tier compactions and of the sweep.
+    ///
+    /// A quiet engine merges early, in order to free space and to speed up seeks. New versions of
+    /// transactional values replace nothing, and only scans seek among them. A few write buffers of
+    /// them are not worth rewriting after every burst, so they keep the thresholds of a busy engine.
+    fn merge_load(&self, now: Conditions<'_>) -> Result<Load> {
+        if now.load == Load::Busy || !now.is_read_by_key {
+            return Ok(now.load);
+        }
+
+        let all = KeyRange::all();
+        if runs::size(now.runs.upper(), &all)?.bytes > slack(Load::Busy, &self.options) {
+            return Ok(Load::Quiet);
+        }
+        let lower = now.runs.bottom().size(&all)?.bytes;
+        let tolerated = sweep_threshold(lower, Load::Quiet, &self.options);
+        Ok(if hidden_bytes(now.runs, &all)? > tolerated { Load::Quiet } else { Load::Busy })
+    }
+
     /// Continues or starts a compaction that bounds the number of runs above a hole.
     fn plan_hole(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
         if let Some(job) = self.in_hole.take().filter(|job| !job.is_done(now.runs)) {
@@ -301,7 +320,7 @@ impl Planner {
             if now.load == Load::Busy && runs::size(runs.upper(), &all)?.bytes > threshold {
                 now.sweeping_runs_max
             } else {
-                upper_runs_max(self.cf, runs, now.load, &self.options)
+                upper_runs_max(self.cf, runs, self.merge_load(now)?, &self.options)
             };
         if count > runs_max
             && free.len() >= TIER_RUNS_MIN
@@ -389,22 +408,12 @@ impl Planner {
     /// space, so it reaches each partition when that partition has the most upper data. It skips
     /// partitions that have less than half of the average share of upper data.
     fn plan_sweep(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
-        let Conditions { runs, load, step_ssts, .. } = now;
+        let Conditions { runs, step_ssts, .. } = now;
         let bottom = runs.bottom();
         let all = KeyRange::all();
         let lower = bottom.size(&all)?.bytes;
         let upper = runs::size(runs.upper(), &all)?.bytes;
-        let threshold = sweep_threshold(lower, load, &self.options);
-        if upper <= threshold {
-            return Ok(None);
-        }
-
-        // A quiet engine sweeps early in order to free space and to speed up seeks. New versions of
-        // transactional values replace nothing and need no seeks, so that sweep would gain nothing.
-        if now.is_read_by_key
-            && upper <= slack(Load::Busy, &self.options)
-            && hidden_bytes(runs, &all)? <= threshold
-        {
+        if upper <= sweep_threshold(lower, self.merge_load(now)?, &self.options) {
             return Ok(None);
         }
 
@@ -544,7 +553,7 @@ pub(super) fn upper_runs_max(
     runs_max(least, runs, options)
 }
 
-/// Returns whether `cf` holds the values of transactions, which find them by key.
+/// Returns whether `cf` holds the values of transactions, which usually find them by key.
 pub(super) fn is_read_by_key(cf: ColumnFamily, version: &Version) -> bool {
     cf == ColumnFamily::Default && version[ColumnFamily::Write as usize].slices().next().is_some()
 }

@@ -289,27 +289,27 @@ fn random_overwrites_have_bounded_write_and_space_amplification() {
 }
 
 #[test]
-fn quiet_engine_sweeps_transactional_values_only_to_free_space() {
+fn quiet_engine_merges_a_few_transactional_values_only_to_free_space() {
     let mut fixture = Fixture::new(&options());
     let mut record = WriteBatch::new();
     record.put(ColumnFamily::Write, key(0), key(0));
     fixture.lsm.write(record).unwrap();
-    let version = |number: u64| (0..FLUSH_PAIRS).map(move |row| 100 * row + number);
+    let version = |number: u64| (0..FLUSH_PAIRS / 2).map(move |row| 100 * row + number);
 
-    for number in 0..4 {
+    for number in 0..7 {
         fixture.put(version(number));
         fixture.settle(Load::Quiet);
     }
-    assert_eq!(fixture.runs().upper().len(), 3, "new versions replace nothing");
+    assert_eq!(fixture.runs().upper().len(), 6, "new versions replace nothing");
 
     fixture.put(version(0));
     fixture.settle(Load::Quiet);
     assert!(fixture.space_amplification() < 1.15, "{}", fixture.space_amplification());
 
-    for number in 4..40 {
+    for number in 7..80 {
         fixture.put(version(number));
         fixture.settle(Load::Quiet);
-        assert!(fixture.runs().upper().len() <= 4 + planner::TIER_RUNS_MIN);
+        assert!(fixture.runs().upper().len() <= 10);
     }
     assert!(fixture.runs().bottom().known_bytes() > 30 * FLUSH_PAIRS * PAIR_BYTES);
     fixture.check();
