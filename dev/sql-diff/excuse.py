@@ -52,6 +52,7 @@ _ONLY_IN_TIDB = re.compile(
 )
 # TiKV raises these errors only for some operands or statements.
 _MAYBE_ONLY_IN_TIDB = re.compile(r"incorrect time value|value is out of range in '.* / ")
+_BAD_OPERAND = re.compile(r"incorrect DECIMAL|^%s value is out of range")
 _DIVISION_BY_ZERO = 1365
 _OUT_OF_RANGE = 1690
 
@@ -216,8 +217,8 @@ def _downgraded_error(one: Comparison, compare: Compare) -> Proofs:
     if not error or not _is_among(error, pushed.warnings):
         return
 
-    is_interval = query.expr.functions() & _DATE_ARITHMETIC and "incorrect DECIMAL" in error.text
-    if is_interval or _ONLY_IN_TIDB.search(error.text) or _MAYBE_ONLY_IN_TIDB.search(error.text):
+    is_operand = query.expr.functions() & _DATE_ARITHMETIC and _BAD_OPERAND.search(error.text)
+    if is_operand or _ONLY_IN_TIDB.search(error.text) or _MAYBE_ONLY_IN_TIDB.search(error.text):
         yield []
 
 

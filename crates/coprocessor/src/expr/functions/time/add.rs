@@ -201,9 +201,9 @@ fn read_date(cx: &mut Context<'_>, date: Option<Value<'_>>, unit: Unit) -> Resul
         // On x86, TiDB converts a float beyond the integers to the smallest integer.
         Value::Real(number) if number >= i64::MAX as f64 => Time::infer_from_i64(i64::MIN, rules),
         Value::Real(number) => Time::infer_from_f64(number, rules),
-        // TiDB leaves the placeholders of this message unfilled.
+        // TiDB fails here, with unfilled placeholders. To TiKV, this is just an invalid date.
         Value::Decimal(number) if number.to_i64().in_range().is_none() => {
-            return Err(out_of_range("%s", "%s"));
+            return null(cx, out_of_range("%s", "%s"));
         }
         Value::Decimal(number) => Time::infer_from_decimal(number, rules),
         // A TIME counts from the start of the current day.
