@@ -30,6 +30,10 @@ const FLUSH_GRACE: Duration = Duration::from_millis(250);
 /// The last measurement describes an idle disk for this long.
 const SPEED_EXPIRY: Duration = Duration::from_secs(120);
 
+/// The speed of the disk forgets its measurements over this much idle time. A lightly loaded disk
+/// runs for seconds per hour, so it would otherwise count as slow long after its repair.
+const IDLE_WINDOW: Duration = Duration::from_secs(30);
+
 /// A quiet engine accepts this many write buffers without a limit.
 const BURST_BUFFERS: u64 = 10;
 
@@ -139,6 +143,16 @@ impl Speed {
         self.seconds = self.seconds * decay + elapsed.as_secs_f64();
     }
 
+    /// Like [`Speed::add`], but the idle time before the job ages the earlier progress too.
+    fn add_after_idle(&mut self, now: Duration, started_at: Duration, bytes: u64) {
+        let idle = started_at.saturating_sub(self.counted_until);
+        let decay = (-idle.div_duration_f64(IDLE_WINDOW)).exp();
+        self.bytes *= decay;
+        self.seconds *= decay;
+
+        self.add(now, started_at, bytes);
+    }
+
     /// Returns the bytes per second. Jobs that have been due since `due_at` count the time since
     /// their last progress, so that the speed falls if the disk hangs.
     fn get(&self, now: Duration, due_at: Option<Duration>) -> Option<f64> {
@@ -229,7 +243,7 @@ impl Meter {
         bytes: u64,
         is_moving: bool,
     ) {
-        self.disk.add(now, started_at, bytes);
+        self.disk.add_after_idle(now, started_at, bytes);
 
         // A move borrows from compactions instead of slowing the writers, because the debt of a
         // region leaves with it.
@@ -257,7 +271,7 @@ impl Meter {
         let Some(flush) = &mut self.flush else { return };
         flush.written += bytes;
         if flush.bytes >= self.large_flush_bytes {
-            self.disk.add(now, flush.started_at, bytes);
+            self.disk.add_after_idle(now, flush.started_at, bytes);
         }
     }
 
@@ -266,7 +280,7 @@ impl Meter {
         let Some(Flush { started_at, written, .. }) = self.flush.take() else { return };
         if written >= self.large_flush_bytes.max(1) {
             // The last fsync is part of the flush.
-            self.disk.add(now, started_at, 0);
+            self.disk.add_after_idle(now, started_at, 0);
             self.large_flush_at = Some(now);
         }
     }
@@ -380,6 +394,24 @@ mod tests {
         meter.start_flush(seconds(100), 32 * MIB, 32 * MIB, Load::Busy);
         meter.on_flushed(seconds(104), 8 * MIB);
         assert_eq!(meter.rate(seconds(104), Load::Busy).flush_time_left, Some(seconds(12)));
+    }
+
+    #[test]
+    fn rare_flushes_show_the_speed_of_a_repaired_disk() {
+        let mut meter = in_debt(1.0, 10);
+        meter.forgive(CF);
+        let mut flush_mib_per_second = |minute: u64, took: Duration| {
+            let start = seconds(100 + 60 * minute);
+            meter.start_flush(start, 32 * MIB, 32 * MIB, Load::Quiet);
+            meter.on_flushed(start + took, 32 * MIB);
+            meter.finish_flush(start + took);
+            meter.rate(start + took, Load::Quiet).disk_speed.unwrap() / MIB
+        };
+
+        let slow = [1, 2, 3].map(|minute| flush_mib_per_second(minute, seconds(8)));
+        assert_eq!(slow[2], 4);
+        let repaired = [4, 5, 6].map(|minute| flush_mib_per_second(minute, seconds(1) / 10));
+        assert!(repaired[2] > 250, "{repaired:?}");
     }
 
     #[test]
