@@ -196,6 +196,12 @@ impl RegionCache {
         })
     }
 
+    /// Returns whether the cache has an address for `store`, even an invalidated one.
+    #[cfg(feature = "driver")]
+    pub(crate) fn has_address(&self, store: StoreId) -> bool {
+        self.addresses.contains_key(&store)
+    }
+
     /// Updates the cache with the scheduler's reply to `query`.
     ///
     /// # Errors

@@ -19,7 +19,7 @@
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
 //! | `admin.rs` | the scheduler's HTTP API, with failover and error decoding |
 //! | `http.rs` | sending one HTTP request |
-//! | `routing.rs` | region lookups for callers that send their own requests |
+//! | `routing.rs` | route lookups, also for callers that send their own requests |
 //! | `tso.rs` | batched timestamp requests |
 //! | `commands.rs` | a store connection, with unary calls or a `BatchCommands` stream |
 //! | `send.rs` | sending one raw request to a store |
@@ -521,7 +521,7 @@ impl Client {
                 }
             }
             Output::Ask { piece, question, timeout } => {
-                let query = inner.scheduler.route(question);
+                let query = self.look_up(question);
                 Input::Route(piece, inner.scheduler.within(timeout, query).await)
             }
             Output::Wait { piece, duration } => {

@@ -1,17 +1,20 @@
-//! Access to the region cache for callers that send their own requests, such as the load generator.
-//! These callers look up routes here, and report failures so that the cache stays up to date.
+//! Fills the region cache from the scheduler. Callers that send their own requests, such as the load
+//! generator, also look up routes here, and report failures so that the cache stays up to date.
 
+use std::collections::BTreeSet;
+
+use futures_util::future::{BoxFuture, join_all};
 use proto::{coprocessor, errorpb};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, Peer, StoreId};
 
 use super::{Client, wire};
 use crate::{
     Error, KeyLayout, RegionInfo, Result,
     backoff::{Backoff, BackoffReason},
     region_cache::{Located, Location},
-    request::{RouteQuery, StoreError, Target},
+    request::{Route, RouteQuery, RouteReply, StoreError, Target},
 };
 
 /// The number of routes per request. A page has about 200 KiB if the boundaries are short.
@@ -41,7 +44,7 @@ impl Client {
                 Located::Ask(query) => query,
             };
 
-            let reply = inner.scheduler.route(query.clone()).await;
+            let reply = self.look_up(query.clone()).await;
             let updated = inner.routes.lock().on_route(Some(&query), reply);
 
             // Check the deadline even on success, in case the scheduler keeps returning routes that
@@ -62,6 +65,35 @@ impl Client {
         }
     }
 
+    /// Sends a route query to the scheduler. For a region, also loads its stores' addresses.
+    pub(super) fn look_up(&self, query: RouteQuery) -> BoxFuture<'_, RouteReply> {
+        Box::pin(async move {
+            let route = self.inner.scheduler.route(query).await?;
+            if let Route::Region { region, .. } = &route {
+                self.load_addresses(self.unknown_stores(&region.peers)).await;
+            }
+            Ok(route)
+        })
+    }
+
+    /// Returns those stores of `peers` that have no cached address.
+    fn unknown_stores<'a>(&self, peers: impl IntoIterator<Item = &'a Peer>) -> BTreeSet<StoreId> {
+        let routes = self.inner.routes.lock();
+        let stores = peers.into_iter().map(|peer| peer.store_id);
+        stores.filter(|store| !routes.has_address(*store)).collect()
+    }
+
+    /// Caches the addresses of `stores`, so that the client can follow a leader change while the
+    /// scheduler is down. Ignores failures, because a request repeats the lookup that it needs.
+    async fn load_addresses(&self, stores: BTreeSet<StoreId>) {
+        let look_up = |store| self.inner.scheduler.route(RouteQuery::Store(store));
+        for reply in join_all(stores.into_iter().map(look_up)).await {
+            if let Ok(route @ Route::Store { .. }) = reply {
+                self.inner.routes.lock().update(route);
+            }
+        }
+    }
+
     /// Caches and returns the first page of regions that overlap `range`, which is in region keys.
     /// The page has gaps where the scheduler knows no region.
     pub(super) async fn load_routes(&self, range: KeyRange) -> Result<Vec<RegionInfo>> {
@@ -69,6 +101,9 @@ impl Client {
         for info in &page {
             self.inner.routes.lock().insert(info.region.clone(), info.leader);
         }
+
+        let stores = self.unknown_stores(page.iter().flat_map(|info| &info.region.peers));
+        self.load_addresses(stores).await;
         Ok(page)
     }
 

@@ -357,6 +357,18 @@ async fn requests_fail_over_to_new_leader() {
 }
 
 #[tokio::test]
+async fn client_follows_a_new_leader_without_the_scheduler() {
+    let mut cluster = Cluster::start(1, 3);
+    let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
+    client.raw().put("a", "1").await.unwrap();
+    assert_eq!(cluster.requests_to(3), 0);
+
+    cluster.kill_scheduler(0).await;
+    cluster.set_leader("a", 3);
+    assert_eq!(client.raw().get("a").await, Ok(Some("1".into())));
+}
+
+#[tokio::test]
 async fn one_live_scheduler_member_is_enough() {
     let mut cluster = Cluster::start(2, 1);
     let mut endpoints = vec![cluster::closed_address()];
