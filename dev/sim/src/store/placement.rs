@@ -343,8 +343,10 @@ impl Placement {
             let learner = *pick(&mut self.rng, &learners);
             let promotion = (Some(PeerRole::Voter), learner);
 
-            // A leader notices a lost disk only after a timeout, and two voters tolerate no loss.
-            let is_fatal = voters.len() < 3 && !self.last_heartbeat.contains_key(&learner.store_id);
+            // A leader notices a lost disk or log only later, and two voters tolerate no loss.
+            let has_lost_state = !self.last_heartbeat.contains_key(&learner.store_id)
+                || self.reset_stores.contains(&learner.store_id);
+            let is_fatal = voters.len() < 3 && has_lost_state;
             return Some(match self.rng.range(0..4) {
                 choice if choice == 0 || is_fatal => vec![(None, learner)],
                 1 => vec![promotion],
