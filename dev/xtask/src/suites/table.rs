@@ -99,10 +99,12 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("bank", Never, 4, "Go and Java clients under faults", |root, _| bank::run(root))
         .needs(&[Program("go"), Program("java"), Program("mvn")]),
     Suite::new("macos", Never, 3, "type check for macOS", |root, _| macos::check_product(root))
+        .needs(&[Program("rustup")])
         .lane(Background),
     Suite::new("macos-tests", Never, 6, "type check of the tests for macOS", |root, _| {
         macos::check_tests(root)
     })
+    .needs(&[Program("rustup")])
     .lane(Background),
     Suite::new("raft-interop", Rotation, 3, "Raft groups with raft-rs nodes", |root, budget| {
         checks::raft_interop(root, budget.amount)
