@@ -64,9 +64,14 @@ pub use types::{
 /// can identify them.
 #[cfg(feature = "lsm")]
 fn runtime(threads: usize) -> Result<tokio::runtime::Runtime> {
+    // Tokio's blocking threads take turns, so a few periodic jobs keep dozens of them alive for
+    // Tokio's default of 10 s. Each thread holds on to a few MiB in the allocator.
+    const BLOCKING_THREAD_IDLE: std::time::Duration = std::time::Duration::from_secs(1);
+
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("tinykv-net")
+        .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .enable_all()
         .build()
         .map_err(|error| Error::new(Code::DiskIo, format!("cannot start threads: {error}")))
