@@ -53,12 +53,13 @@ class Node:
         self.log = folder / f"{name}.log"
         self.ready_file = folder / f"{name}.json"
         self.command = [binary, "start", "--data", folder / name, "--ready-file", self.ready_file, *arguments]
+        self.environment = None
         self.process = None
 
     def start(self):
         self.ready_file.unlink(missing_ok=True)
         with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.environment)
 
     def ready(self):
         begin = time.monotonic()

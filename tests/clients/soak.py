@@ -1,4 +1,4 @@
-"""Runs client-go against real processes for a long time, with GC, a continuous backup and faults.
+"""Runs clients against real processes for a long time, with GC, a continuous backup and faults.
 
 The cluster grows from three stores to five, and shrinks to three. The run fails if a client's check
 fails, if the backup differs from the cluster, or if throughput, memory or disk usage does not stay
@@ -25,11 +25,15 @@ from cluster import Cluster, Node, free_address
 
 MEMORY_LIMIT_MIB = 256
 SETTINGS = [f"memory.limit={MEMORY_LIMIT_MIB}MiB", "coprocessor.region-split-size=4MiB"]
-SETTINGS += ["gc.life-time=1m"]
+SETTINGS += ["gc.life-time=1m", "http.data-api=true"]
 
 SAMPLE_SECONDS = 10
 FAULT_SECONDS = 100
 CATCH_UP_SECONDS = 300
+# A disk stays slow during the next two faults.
+SLOW_DISK_SECONDS = 250
+FSYNC_DELAY_MS = 300
+FSYNC_DELAY_SOURCE = Path(__file__).parents[2] / "dev/chaos/src/fsync_delay.c"
 # The cluster has three stores before the first of these shares of the run, and after the second.
 GROW_AT, SHRINK_AT = 0.3, 0.6
 # No fault may stop all writes for this many samples.
@@ -51,6 +55,8 @@ class Soak:
         self.start = time.monotonic()
         self.samples: list[Sample] = []
         self.resized_at: list[float] = []
+        self.slow_disks: list[threading.Timer] = []
+        self.saw_slow_store = False
 
         # The follower is no node, but it is started and killed like one.
         self.backups = str(folder / "backups")
@@ -89,6 +95,7 @@ class Soak:
             lambda: restart(self.follower, 20),
             lambda: restart(random.choice(stores), 80),
             lambda: pause(self.cluster.leader(), 15),
+            lambda: self.slow_down(random.choice(stores)),
         ]
         resizes = [(GROW_AT, self.grow), (SHRINK_AT, self.shrink)]
 
@@ -96,6 +103,7 @@ class Soak:
         while True:
             time.sleep(max(0, (injected + 0.5) * FAULT_SECONDS - 60 * self.minute()))
             self.check_processes()
+            self.saw_slow_store |= b'"slow"' in self.tinykv("stores", "-o", "json")
             if self.minute() >= minutes and not resizes:
                 return injected
 
@@ -106,12 +114,20 @@ class Soak:
             injected += 1
             print(f"fault {injected}:", *(f"{it:.0f}" for it in self.samples[-1]), flush=True)
 
+    def slow_down(self, store: Node) -> None:
+        """Delays each fsync of the store for a while, also after a restart."""
+        control = fsync_control(store)
+        control.write_text(f"{FSYNC_DELAY_MS} /")
+        self.slow_disks.append(threading.Timer(SLOW_DISK_SECONDS, control.unlink))
+        self.slow_disks[-1].start()
+
     def grow(self) -> None:
         for name in ["store-4", "store-5"]:
             arguments = ["--roles", "store", "--endpoints", self.cluster.endpoints]
             arguments += ["--addr", free_address(), "--status-addr", free_address()]
             arguments += [word for setting in SETTINGS for word in ("--config", setting)]
             store = Node(self.binary, self.folder / "cluster", name, arguments)
+            preload_fsync_delay(self.folder, store)
             store.start()
             store.ready()
             self.cluster.stores.append(store)
@@ -137,11 +153,16 @@ class Soak:
             assert node not in [*self.cluster.stores, *others], f"a process has exited: {node.log}"
 
     def check_cluster(self) -> None:
+        for timer in self.slow_disks:
+            timer.join()
+        assert self.saw_slow_store, "no slow disk was reported"
+
         self.tinykv("stores", "wait", "--up-to", "10m")
         self.check_processes()
         assert len(self.cluster.stores) == 3, "the decommissions have not ended"
         self.tinykv("verify")
-        self.tinykv("status")
+        # A lightly loaded disk needs some time to show that it is fast again.
+        repeat([self.binary, "-e", self.cluster.endpoints, "status"], "the cluster is unhealthy")
 
     def check_backup(self) -> None:
         """Restores the continuous backup into a new cluster, and compares all pairs."""
@@ -151,10 +172,7 @@ class Soak:
         with Cluster(self.binary, self.folder / "restored", 1) as restored:
             # A dry run fails until the backup has reached the time.
             dry_run = [self.binary, "-e", restored.endpoints, *restore, "--dry-run"]
-            deadline = time.monotonic() + CATCH_UP_SECONDS
-            while subprocess.call(dry_run) != 0:
-                assert time.monotonic() < deadline, "the backup has not caught up"
-                time.sleep(5)
+            repeat(dry_run, "the backup has not caught up")
 
             self.tinykv(*restore, endpoints=restored.endpoints)
             copy = self.tinykv("scan", "-o", "json", endpoints=restored.endpoints)
@@ -180,6 +198,27 @@ class Soak:
 
 def addresses(cluster: Cluster) -> list[str]:
     return [store.command[store.command.index("--addr") + 1] for store in cluster.stores]
+
+
+def repeat(command: list[str], failure: str) -> None:
+    """Runs a command until it succeeds."""
+    deadline = time.monotonic() + CATCH_UP_SECONDS
+    while subprocess.call(command) != 0:
+        assert time.monotonic() < deadline, failure
+        time.sleep(5)
+
+
+def fsync_control(store: Node) -> Path:
+    return store.log.with_suffix(".fsync-delay")
+
+
+def preload_fsync_delay(folder: Path, store: Node) -> None:
+    """Makes the store load the chaos harness's library, which delays fsyncs on request."""
+    library = folder / "fsync_delay.so"
+    if not library.exists():
+        subprocess.check_call(["cc", "-shared", "-fPIC", "-O2", "-o", library, FSYNC_DELAY_SOURCE])
+    variables = {"LD_PRELOAD": str(library), "CHAOS_FSYNC_DELAY": str(fsync_control(store))}
+    store.environment = os.environ | variables
 
 
 def restart(node: Node, seconds: float) -> None:
@@ -258,6 +297,8 @@ def main() -> None:
     print(f"a failed run keeps its data and logs in {folder}", flush=True)
     with contextlib.ExitStack() as stack:
         cluster = Cluster(args.tinykv, folder / "cluster", 3, SETTINGS, schedulers=3)
+        for store in cluster.stores:
+            preload_fsync_delay(folder, store)
         stack.enter_context(cluster).until_replicated()
         soak = Soak(args.tinykv, folder, cluster)
         soak.tinykv("put", "soak", "started")

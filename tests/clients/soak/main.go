@@ -1,5 +1,6 @@
-// This program is the client of the soak test. It overwrites keys at a steady rate, and records the
-// histories of registers. It prints the number of acknowledged overwrites once per second.
+// This program is the client of the soak test. It overwrites keys at a steady rate, writes keys that
+// expire, and records the histories of registers. It prints the number of acknowledged overwrites
+// once per second.
 //
 // When its standard input closes, it checks the overwritten keys, checks the histories with
 // Porcupine, and saves them for tinykv's own checker. It exits with status 0 if all checks pass.
@@ -57,6 +58,8 @@ func run(schedulers []string, historyFile string) error {
 	for id := range writers {
 		group.Go(func() { failures[id] = overwrite(running, client, id, &acknowledged, &failed) })
 	}
+	var expiryFailure error
+	group.Go(func() { expiryFailure = expire(running, schedulers) })
 	registers := newRegisters(client)
 	for range registerClients {
 		group.Go(func() { registers.run(running) })
@@ -68,7 +71,7 @@ func run(schedulers []string, historyFile string) error {
 	group.Wait()
 
 	fmt.Fprintf(os.Stderr, "%d overwrites succeeded, and %d failed\n", acknowledged.Load(), failed.Load())
-	return errors.Join(errors.Join(failures[:]...), registers.check(historyFile))
+	return errors.Join(errors.Join(failures[:]...), expiryFailure, registers.check(historyFile))
 }
 
 // ticks yields once per interval until running ends. A slow caller misses ticks.
