@@ -4,6 +4,7 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -68,9 +69,23 @@ async function query(expr, isReady) {
   }
 }
 
+/** Writes and compacts a few MiB, because a store has no write capacity before a large compaction. */
+async function compact() {
+  const pair = (_, key) =>
+    JSON.stringify({ key: `large/${key}`, value: randomBytes(2000).toString("hex") });
+  const file = join(dir, "large.jsonl");
+  writeFileSync(file, Array.from({ length: 1000 }, pair).join("\n"));
+  await cluster.run("import", file);
+
+  for (const status of cluster.nodes.flatMap((node) => node.status)) {
+    assert.ok((await fetch(`http://${status}/compact`, { method: "POST" })).ok);
+  }
+}
+
 before(async () => {
   for (const name of ["a", "b", "c"]) await cluster.start("scheduler", [`node.name=${name}`]);
   for (const name of ["a", "b", "c"]) await cluster.start("store", [`node.name=${name}`]);
+  await compact();
   cluster.background("bench txn-mixed --rate 50 --seconds 600 --keys 200".split(" "));
   address = await freeAddress();
   await startPrometheus({
