@@ -85,6 +85,9 @@ async fn expiry_in_the_past_or_in_seconds_erases_no_key() {
         assert!(code == Some(2) && stderr.contains("standard input:2: "), "{stderr}");
         let old = b"key,value,expire_at_ms\ntoken,old,1500000000000\nother,1,\n";
         assert_eq!(run(&cluster, &IMPORT_CSV, old).1, "1 key imported, 1 expired key skipped\n");
+        let (_, json, _) = run(&cluster, &[&IMPORT_CSV[..], &["-o", "json"]].concat(), old);
+        let counts: serde_json::Value = serde_json::from_str(&json).unwrap();
+        assert_eq!(counts, serde_json::json!({ "imported": 1, "expired": 1 }));
         assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "other\t1\ntoken\tlive\n");
     }
 }

@@ -17,7 +17,7 @@ use types::{ApiMode, Code, Deadline, FeatureLevel, KeyRange, limits};
 
 use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
-    CliError, Global,
+    CliError, Format, Global,
     connection::block_on,
     key_mode::PinNotice,
     output::{self, count, escape},
@@ -204,6 +204,11 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
                 "{remedy} and rerun the command; keys that were already imported are overwritten"
             ))
     })?;
+
+    if global.output == Format::Json {
+        let summary = serde_json::json!({ "imported": written, "expired": expired });
+        return Ok(writeln!(io::stdout().lock(), "{summary}")?);
+    }
 
     let mut summary = format!("{} imported", count(written, "key"));
     if expired > 0 {
