@@ -84,12 +84,16 @@ impl Client {
     }
 
     /// Caches the addresses of `stores`, so that the client can follow a leader change while the
-    /// scheduler is down. Ignores failures, because a request repeats the lookup that it needs.
+    /// scheduler is down. A failure is harmless, because a request repeats the lookup that it needs.
     async fn load_addresses(&self, stores: BTreeSet<StoreId>) {
         let look_up = |store| self.inner.scheduler.route(RouteQuery::Store(store));
         for reply in join_all(stores.into_iter().map(look_up)).await {
-            if let Ok(route @ Route::Store { .. }) = reply {
-                self.inner.routes.lock().update(route);
+            match reply {
+                Ok(route @ Route::Store { .. }) => {
+                    self.inner.routes.lock().update(route);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "cannot load a store's address"),
             }
         }
     }
