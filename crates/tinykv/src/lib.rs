@@ -65,7 +65,7 @@ pub use types::{
 #[cfg(feature = "lsm")]
 fn runtime(threads: usize) -> Result<tokio::runtime::Runtime> {
     // Tokio's blocking threads take turns, so a few periodic jobs keep dozens of them alive for
-    // Tokio's default of 10 s. Each thread holds on to a few MiB in the allocator.
+    // Tokio's default of 10 s. Each thread keeps its own free memory in the allocator.
     const BLOCKING_THREAD_IDLE: std::time::Duration = std::time::Duration::from_secs(1);
 
     tokio::runtime::Builder::new_multi_thread()

@@ -71,8 +71,8 @@ func expire(running context.Context, api jsonAPI) error {
 		}
 	}
 
-	fmt.Fprintf(os.Stderr, "wrote %d keys with a TTL, and found %d live and %d expired groups\n",
-		len(groups)*keysPerGroup, live, expired)
+	fmt.Fprintf(os.Stderr, "wrote %d of %d groups with a TTL, and found %d live and %d expired ones\n",
+		len(groups), number, live, expired)
 	if live == 0 || expired == 0 {
 		return errors.New("the checks did not find both live and expired keys")
 	}
