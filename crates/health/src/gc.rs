@@ -293,7 +293,7 @@ impl GcState {
         let is_automatic = self.life_time_ms.is_some() && !self.used_by_tidb;
         if is_automatic && self.last_round.as_ref().is_some_and(|round| round.skipped.is_none()) {
             // A nightly backup routinely holds a life time of one day back by a little.
-            return Some(self.holder(2)?.advice("stuck behind gc.life-time"));
+            return Some(self.holder(2)?.advice("stuck"));
         }
         let has_other_collector = self.other_collector_seconds_ago.is_some();
         if is_automatic && !has_other_collector {
