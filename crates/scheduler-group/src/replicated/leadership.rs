@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use raft::EntryKind;
 use scheduler::{Now, Result, ScheduleConfig};
 
 use super::{PersistedState, ProcessState, Replicated, Role};
-use crate::storage::Batch;
+use crate::storage::{Batch, GroupLog};
 
 /// A function that applies the persisted settings, a map from name to value, to a scheduling
 /// configuration.
@@ -53,7 +54,11 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns the same errors as [`new`](Replicated::new).
-    pub fn reload(&mut self, persisted: PersistedState, now: Now) -> Result<()> {
+    pub fn reload(&mut self, mut persisted: PersistedState, now: Now) -> Result<()> {
+        if let Some(log) = &mut persisted.group {
+            restore_commit_index(log, self.applied.0);
+        }
+
         // If this member finished ID and TSO recovery while it was the leader, recovery need not
         // run again.
         let is_log_current =
@@ -66,5 +71,19 @@ impl Replicated {
         self.scheduler.inherit_events(deposed.scheduler);
         self.network = deposed.network;
         deposed.deferred_vote.map_or(Ok(()), |vote| self.step(vote, now))
+    }
+}
+
+/// Raises the commit index of a reloaded log, which may lag, to the last `applied` entry.
+///
+/// A leader that has lost its quorum could not relearn the index, and its diagnostics would omit
+/// the latest changes, such as a new store.
+fn restore_commit_index(log: &mut GroupLog, applied: u64) {
+    let stored = log.hard_state.commit;
+    let known = log.entries.iter().filter(|entry| stored < entry.index && entry.index <= applied);
+
+    // Raft takes this index for durable, and an index that covers a conf change really must be.
+    if let Some(last) = known.take_while(|entry| entry.kind == EntryKind::Normal).last() {
+        log.hard_state.commit = last.index;
     }
 }

@@ -67,6 +67,8 @@ enum Command {
     Write { member: usize, word: String },
     /// Asks a member to read the word that `write` wrote. Example: read 1
     Read(usize),
+    /// Prints the word in a member's own state, as diagnostics would see it. Example: inspect 1
+    Inspect(usize),
     /// Asks a member to add a new machine to the group. Example: add 1
     Add(usize),
     /// Wipes the disk of `machine`, and asks `member` to add that machine to the group again.
@@ -399,6 +401,11 @@ impl Runner for World {
                     Ok(Response { value, after: s.position() })
                 };
                 self.request(*member, read, |word| format!("read {word:?}"));
+            }
+            Command::Inspect(member) => {
+                let core = self.core(member - 1).ok_or("the member is down")?;
+                let word = core.state().settings().get("word").cloned();
+                writeln!(self.out, "{member}: has {word:?}")?;
             }
 
             Command::Add(member) => self.add(member - 1),

@@ -146,13 +146,19 @@ async fn bundle_needs_neither_a_quorum_nor_the_dashboard() {
         eventually_blocking(what, || bundle(dir.path(), &args), is_ready)
     };
     let nodes = |files: &Files| count(files, "metrics.txt", "process_cpu_seconds");
-    wait_for("one endpoint leads to all nodes", &[], &|files| nodes(files) == 5);
+    let views_with = |files: &Files, text: &str| count(files, "view.json", text);
+    wait_for("one endpoint leads to all nodes, and each member knows the stores", &[], &|files| {
+        nodes(files) == 5 && cluster.stores().iter().all(|store| views_with(files, store) == 3)
+    });
 
     let schedulers = cluster.scheduler_nodes();
     for node in [schedulers[1], schedulers[2], cluster.store_nodes()[1]] {
         cluster.patient_faults().crash(node).await.unwrap();
     }
-    let files = wait_for("the survivors respond", &[], &|files| nodes(files) == 2);
+    let files =
+        wait_for("the survivors respond after the leader has stepped down", &[], &|files| {
+            nodes(files) == 2 && views_with(files, "the scheduler has no leader") == 1
+        });
     assert_eq!(count(&files, "manifest.json", r#""stores/"#), 1, "{files:?}");
 
     cluster.patient_faults().crash(schedulers[0]).await.unwrap();
