@@ -219,6 +219,11 @@ impl SchedulerNode {
         }
     }
 
+    /// Returns whether the scheduler group has other members.
+    pub fn has_other_members(&self) -> bool {
+        self.scheduler.inspect(|core| core.state().members().len() > 1).unwrap_or(false)
+    }
+
     /// Returns the listening address, or `None` if no socket is open.
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr

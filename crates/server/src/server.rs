@@ -39,8 +39,8 @@ use types::{ClusterId, Code, StoreId};
 
 use crate::web;
 
-/// How long a starting store retries while the scheduler in the same process is unavailable. The
-/// limit only needs to cover elections on an overloaded machine.
+/// How long a starting store retries while its process's only scheduler, or the scheduler of its
+/// test cluster, is unavailable. The limit only needs to cover elections on an overloaded machine.
 const START_RETRY: Duration = Duration::from_secs(20);
 
 /// The subdirectory in which an embedded database builds a backup. It is removed last.
@@ -163,8 +163,7 @@ pub struct Server {
 
 impl Server {
     /// Starts the components selected by `roles` on the caller's tokio runtime. If the scheduler is
-    /// remote and unreachable, the stores wait for it indefinitely. Drop the future to cancel the
-    /// wait.
+    /// remote or replicated, the stores wait for it indefinitely. Drop the future to cancel the wait.
     ///
     /// This function and [`Server::shutdown`] return boxed futures, so that the code behind them is
     /// not compiled again in every calling crate.
@@ -274,8 +273,13 @@ impl Server {
             Some(scheduler) => SchedulerClient::Local(scheduler.local()),
             None => SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?,
         };
-        // The caller retries if the scheduler is remote.
-        let retry_for = if roles.scheduler { START_RETRY } else { Duration::ZERO };
+        // The caller retries if the scheduler is remote. A member of a group never gives up, because
+        // its exit would take a vote from a group that is already slow or without a quorum.
+        let may_retry = |waited| {
+            let Some(scheduler) = schedulers.first() else { return false };
+            let has_failed = process.stopped.borrow().is_some();
+            waited < START_RETRY || (scheduler.has_other_members() && !has_failed)
+        };
 
         let mut tasks = vec![tasks];
         let mut stores = Vec::new();
@@ -287,7 +291,7 @@ impl Server {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
             let own = removal::for_store(&process);
-            match start_store(&config, nth, &own, &resources, placement, retry_for).await {
+            match start_store(&config, nth, &own, &resources, placement, may_retry).await {
                 Ok((store, mut store_tasks)) => {
                     store_phases.push(own.phase.clone());
                     let running = Arc::clone(&running);
@@ -485,15 +489,15 @@ async fn start_schedulers_for_stores(
     started
 }
 
-/// Starts the `nth` store of this process, and returns it with its tasks. Retries for `retry_for`
-/// while the scheduler is unavailable, because the group can lose its leader at any time.
+/// Starts the `nth` store of this process, and returns it with its tasks. Retries while the
+/// scheduler is unavailable, as long as `may_retry` accepts the time that has passed.
 async fn start_store(
     config: &Arc<Config>,
     nth: usize,
     process: &Process,
     resources: &StoreResources,
     scheduler: SchedulerClient,
-    retry_for: Duration,
+    may_retry: impl Fn(Duration) -> bool,
 ) -> Result<(StoreNode, JoinSet<()>), StartError> {
     // An in-memory store must keep its identity, because a failed attempt may have registered it.
     let memory = StoreMemory::default();
@@ -515,7 +519,7 @@ async fn start_store(
 
         // Release the ports, because the next attempt binds them again.
         tasks.shutdown().await;
-        if !is_scheduler_unavailable(&error) || started_at.elapsed() >= retry_for {
+        if !is_scheduler_unavailable(&error) || !may_retry(started_at.elapsed()) {
             return Err(error);
         }
         tracing::info!(%error, "scheduler is unavailable; retrying the store's startup");
@@ -575,7 +579,7 @@ mod tests {
             &process,
             &StoreResources::default(),
             scheduler,
-            START_RETRY,
+            |waited| waited < START_RETRY,
         )
         .await;
         assert_eq!(started.unwrap_err().code(), Code::SchedulerUnreachable);
