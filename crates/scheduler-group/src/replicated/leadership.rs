@@ -82,7 +82,8 @@ fn restore_commit_index(log: &mut GroupLog, applied: u64) {
     let stored = log.hard_state.commit;
     let known = log.entries.iter().filter(|entry| stored < entry.index && entry.index <= applied);
 
-    // Raft takes this index for durable, and an index that covers a conf change really must be.
+    // Stop before a conf change. Raft assumes that this index is durable, and would skip the fsync
+    // that a committed conf change needs.
     if let Some(last) = known.take_while(|entry| entry.kind == EntryKind::Normal).last() {
         log.hard_state.commit = last.index;
     }
